@@ -43,7 +43,7 @@ use types::access::{Authenticator, AuthorizationDecision, Authorizer, Credential
 #[derive(Default)]
 struct AccessRecord {
     touched: AtomicBool,
-    asked: AtomicUsize,
+    checks: AtomicUsize,
 }
 
 struct Tripwire(Arc<AccessRecord>);
@@ -84,7 +84,7 @@ impl Store for Tripwire {
 #[async_trait]
 impl Authorizer for Tripwire {
     async fn authorize(&self, _: &UserInfo, _: &RequestAttributes) -> AuthorizationDecision {
-        self.0.asked.fetch_add(1, Ordering::SeqCst);
+        self.0.checks.fetch_add(1, Ordering::SeqCst);
         AuthorizationDecision::NoOpinion("never".into())
     }
 }
@@ -250,7 +250,7 @@ impl InMemoryServer {
             "{what} got past the authorizer"
         );
         assert!(
-            self.seen.asked.swap(0, Ordering::SeqCst) > 0,
+            self.seen.checks.swap(0, Ordering::SeqCst) > 0,
             "{what}: nobody was asked"
         );
     }

@@ -151,7 +151,7 @@ fn deletable_resources(groups: &[(GroupVersion, DiscoveryResourceList)]) -> Vec<
 #[derive(Default)]
 pub(crate) struct AggregatedDiscovery {
     /// The last successful discovery response of each group version.
-    known: Mutex<BTreeMap<GroupVersion, DiscoveryResourceList>>,
+    last_responses: Mutex<BTreeMap<GroupVersion, DiscoveryResourceList>>,
 }
 
 impl AggregatedDiscovery {
@@ -172,17 +172,17 @@ impl AggregatedDiscovery {
             let key = (group.clone(), version.clone());
             match client.read::<DiscoveryResourceList>(&path, &[]).await {
                 Ok(list) => {
-                    self.known.lock().insert(key.clone(), list.clone());
+                    self.last_responses.lock().insert(key.clone(), list.clone());
                     groups.push((key, list));
                 }
-                Err(error) => match self.known.lock().get(&key).cloned() {
+                Err(error) => match self.last_responses.lock().get(&key).cloned() {
                     Some(list) => groups.push((key, list)),
                     None => failures.push(format!("{group}/{version}: {error}")),
                 },
             }
         }
         let served: BTreeSet<&GroupVersion> = groups.iter().map(|(key, _)| key).collect();
-        self.known.lock().retain(|key, _| served.contains(key));
+        self.last_responses.lock().retain(|key, _| served.contains(key));
         Ok((deletable_resources(&groups), failures))
     }
 }

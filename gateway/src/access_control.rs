@@ -77,9 +77,9 @@ pub(crate) struct AccessGrant {
     /// Headers that the backend must not get from the client, whether or not they are in `request`.
     pub reserved: Vec<HeaderName>,
     /// Headers to add to the response.
-    pub answer: HeaderMap,
+    pub response: HeaderMap,
     /// Held until the response has been sent.
-    pub turn: Option<RequestPermit>,
+    pub permit: Option<RequestPermit>,
 }
 
 /// The parts of a request that access checks use.
@@ -115,7 +115,7 @@ impl AccessControl {
             ));
         }
         if let Some(rates) = &self.rates {
-            pass.turn = rates.acquire(client, Instant::now())?;
+            pass.permit = rates.acquire(client, Instant::now())?;
         }
         if let Some(passwords) = &self.passwords {
             passwords
@@ -134,7 +134,7 @@ impl AccessControl {
 pub struct BasicAuth {
     realm: String,
     users: HtpasswdUsers,
-    known: Mutex<HashSet<[u8; 32]>>,
+    verified: Mutex<HashSet<[u8; 32]>>,
 }
 
 impl std::fmt::Debug for BasicAuth {
@@ -151,20 +151,20 @@ impl BasicAuth {
         Self {
             realm,
             users,
-            known: Mutex::default(),
+            verified: Mutex::default(),
         }
     }
 
     fn verify(&self, credentials: &str, digest: [u8; 32]) -> bool {
         // A browser sends many requests at once, and an earlier one may have finished while this one waited.
-        if self.known.lock().contains(&digest) {
+        if self.verified.lock().contains(&digest) {
             return true;
         }
         let (name, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         if !self.users.verify(name, password) {
             return false;
         }
-        let mut verified = self.known.lock();
+        let mut verified = self.verified.lock();
         if verified.len() >= MAX_CACHED_CREDENTIALS {
             verified.clear();
         }
@@ -180,7 +180,7 @@ impl BasicAuth {
         let text = coded.and_then(|(_, coded)| base64::engine::general_purpose::STANDARD.decode(coded.trim()).ok());
         if let Some(text) = text.and_then(|text| String::from_utf8(text).ok()) {
             let print: [u8; 32] = Sha256::digest(&text).into();
-            if self.known.lock().contains(&print) {
+            if self.verified.lock().contains(&print) {
                 return Ok(());
             }
             let own = self.clone();
@@ -480,7 +480,7 @@ impl ExternalAuth {
                 }
             }
             for cookie in response_headers.get_all(header::SET_COOKIE) {
-                pass.answer.append(header::SET_COOKIE, cookie.clone());
+                pass.response.append(header::SET_COOKIE, cookie.clone());
             }
             return Ok(());
         }

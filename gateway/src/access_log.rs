@@ -50,7 +50,7 @@ pub(crate) struct AccessLogEntry {
     pub endpoint: Option<std::net::SocketAddr>,
     pub status: StatusCode,
     /// The start time, for the duration.
-    pub begun: Instant,
+    pub started: Instant,
 }
 
 impl AccessLogEntry {
@@ -62,7 +62,7 @@ impl AccessLogEntry {
 
     fn line(&self, format: AccessLogFormat, bytes: u64) -> String {
         let version = format!("{:?}", self.version);
-        let seconds = self.begun.elapsed().as_secs_f64();
+        let seconds = self.started.elapsed().as_secs_f64();
         match format {
             AccessLogFormat::Common => {
                 // Escape quotes and control characters, so that a client cannot forge fields or lines.
@@ -169,7 +169,7 @@ impl AccessLog {
         LoggedBody {
             body,
             note: PendingLogEntry {
-                journal: self.clone(),
+                log: self.clone(),
                 entry,
                 bytes: 0,
             },
@@ -196,14 +196,14 @@ fn write_lines(lines: &Receiver<String>, mut out: impl Write, left_out: &AtomicU
 /// Logs its entry when dropped.
 #[derive(Debug)]
 struct PendingLogEntry {
-    journal: AccessLog,
+    log: AccessLog,
     entry: AccessLogEntry,
     bytes: u64,
 }
 
 impl Drop for PendingLogEntry {
     fn drop(&mut self) {
-        self.journal.add(&self.entry, self.bytes);
+        self.log.add(&self.entry, self.bytes);
     }
 }
 
@@ -255,7 +255,7 @@ mod tests {
             route: None,
             endpoint: None,
             status: StatusCode::OK,
-            begun: Instant::now(),
+            started: Instant::now(),
         };
         assert_eq!(
             entry.line(AccessLogFormat::Common, 7),

@@ -229,7 +229,7 @@ pub enum PathRewrite {
     /// Replaces the full path.
     Whole(String),
     /// Replaces the matched prefix.
-    Beginning(String),
+    ReplacePrefix(String),
     /// A template in which `$1` is the first capture group of the rule's regex.
     Filled(Arc<str>),
 }
@@ -239,7 +239,7 @@ impl PathRewrite {
     pub(crate) fn apply(&self, path: &str, paths: &PathMatcher) -> String {
         let reading = || DecodedPath::matched(path, |decoded| paths.matches(decoded));
         let rewritten = match (self, paths) {
-            (Self::Filled(new), PathMatcher::Like(pattern)) => {
+            (Self::Filled(new), PathMatcher::Regex(pattern)) => {
                 let reading = reading();
                 let found = pattern.captures(&reading.text);
                 let fill = |reference: &Captures<'_>| {
@@ -249,13 +249,13 @@ impl PathRewrite {
                 };
                 CAPTURE_REFERENCE.replace_all(new, fill).into_owned()
             }
-            (Self::Beginning(new), PathMatcher::Below(old)) => {
+            (Self::ReplacePrefix(new), PathMatcher::Below(old)) => {
                 let reading = reading();
                 let rest = reading.raw(old.len()..reading.text.len());
                 format!("{}{rest}", new.trim_end_matches('/'))
             }
             (Self::Filled(new), _) => return new.to_string(),
-            (Self::Whole(new) | Self::Beginning(new), _) => return new.clone(),
+            (Self::Whole(new) | Self::ReplacePrefix(new), _) => return new.clone(),
         };
         if rewritten.starts_with('/') || self.is_url() {
             rewritten
@@ -416,7 +416,10 @@ impl CorsPolicy {
             all => HeaderValue::from_str(&all.join(", ")).ok(),
         };
         let methods = list(&self.methods, Some(wanted));
-        let allowed = list(&self.headers, request_headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS));
+        let allowed = list(
+            &self.headers,
+            request_headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS),
+        );
         let max_age = Some(HeaderValue::from(self.max_age));
         for (name, value) in [
             (header::ACCESS_CONTROL_ALLOW_METHODS, methods),
@@ -513,7 +516,7 @@ mod tests {
             ("/foo", "/foo", "/", "/"),
             ("//%66oo/a%2Fb//c", "/foo", "/xyz", "/xyz/a%2Fb//c"),
         ] {
-            let path = PathRewrite::Beginning(new.to_owned());
+            let path = PathRewrite::ReplacePrefix(new.to_owned());
             assert_eq!(path.apply(request, &below(rule)), expected, "{request} {rule} {new:?}");
         }
     }
@@ -528,7 +531,7 @@ mod tests {
             ("/a/(?<rest>.*)", "/${rest}/$rest$$", "/a/b", "/b/b$"),
             ("/app(/|$)(.*)", "/$2", "/%61pp/a%2Fb%3F%20", "/a%2Fb%3F%20"),
         ] {
-            let paths = PathMatcher::Like(
+            let paths = PathMatcher::Regex(
                 nginx::pattern::Pattern::new(&crate::patterns::Anchoring::PathPrefix.apply(rule))
                     .unwrap()
                     .into(),
@@ -553,7 +556,7 @@ mod tests {
             ..plain()
         };
         let path = RedirectFilter {
-            path: Some(PathRewrite::Beginning("/new".to_owned())),
+            path: Some(PathRewrite::ReplacePrefix("/new".to_owned())),
             host: Some("b.test".to_owned()),
             ..plain()
         };
@@ -639,7 +642,10 @@ mod tests {
             .collect();
             let response = cors.preflight(&Method::OPTIONS, &request_headers).unwrap();
             let response_header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
-            assert_eq!(response_header(header::ACCESS_CONTROL_ALLOW_ORIGIN), expected.then_some(origin));
+            assert_eq!(
+                response_header(header::ACCESS_CONTROL_ALLOW_ORIGIN),
+                expected.then_some(origin)
+            );
             assert_eq!(
                 response_header(header::ACCESS_CONTROL_ALLOW_HEADERS),
                 expected.then_some("x-a, x-b")

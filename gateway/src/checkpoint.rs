@@ -40,8 +40,8 @@ impl CheckpointStore {
             .chain_update(KEY_DERIVATION_LABEL)
             .chain_update(fs::read(&self.key)?)
             .finalize();
-        let key =
-            UnboundKey::new(&AES_256_GCM, &derived).map_err(|_| io::Error::other("cannot derive the encryption key"))?;
+        let key = UnboundKey::new(&AES_256_GCM, &derived)
+            .map_err(|_| io::Error::other("cannot derive the encryption key"))?;
         Ok(LessSafeKey::new(key))
     }
 
@@ -114,7 +114,7 @@ mod tests {
         secret.data = Some([("tls.key".to_owned(), ByteString(b"a private key".to_vec()))].into());
         let mut seen = ClusterSnapshot {
             secrets: index_by_key([Arc::new(secret)]),
-            place: NodeTopology {
+            topology: NodeTopology {
                 node: "node-1".to_owned(),
                 zone: String::new(),
             },
@@ -138,8 +138,8 @@ mod tests {
         let recalled = memory.load().unwrap().unwrap();
         assert_eq!(recalled.objects.http, snapshot().objects.http);
         assert_eq!(
-            (recalled.secrets, recalled.place),
-            (snapshot().secrets, snapshot().place)
+            (recalled.secrets, recalled.topology),
+            (snapshot().secrets, snapshot().topology)
         );
 
         let file = directory.path().join(CHECKPOINT_FILE);

@@ -89,7 +89,7 @@ pub struct ClusterSnapshot {
     pub passwords: ObjectsByKey<Secret>,
     pub config_maps: ObjectsByKey<ConfigMap>,
     pub namespaces: ObjectsByKey<Namespace>,
-    pub place: NodeTopology,
+    pub topology: NodeTopology,
 }
 
 impl ClusterView for ClusterSnapshot {
@@ -139,7 +139,7 @@ impl ClusterView for ClusterSnapshot {
     }
 
     fn topology(&self) -> NodeTopology {
-        self.place.clone()
+        self.topology.clone()
     }
 }
 
@@ -186,7 +186,7 @@ impl ClusterSnapshot {
         put_objects(&mut out, self.namespaces.values());
         put_list(
             &mut out,
-            [&self.place.node, &self.place.zone].map(|text| text.clone().into_bytes()),
+            [&self.topology.node, &self.topology.zone].map(|text| text.clone().into_bytes()),
         );
         out
     }
@@ -218,7 +218,7 @@ impl ClusterSnapshot {
             passwords: index_by_key(take_objects(from)?),
             config_maps: index_by_key(take_objects(from)?),
             namespaces: index_by_key(take_objects(from)?),
-            place: {
+            topology: {
                 let mut words = take_list(from, |word| String::from_utf8(word.to_vec()).ok())?.into_iter();
                 NodeTopology {
                     node: words.next()?,

@@ -45,7 +45,7 @@ pub struct ServiceEndpoints {
     /// Whether they use HTTP/2.
     pub is_http2: bool,
     /// The PROXY protocol version for passthrough connections.
-    pub told: Option<ProxyProtocolVersion>,
+    pub proxy_protocol: Option<ProxyProtocolVersion>,
     /// Why the Service port cannot be used.
     pub error: Option<String>,
     /// Endpoints that are left out because their node is unreachable.
@@ -129,7 +129,7 @@ impl ServiceEndpoints {
                 .app_protocol
                 .as_deref()
                 .is_some_and(|name| HTTP2_APP_PROTOCOLS.contains(&name)),
-            told: service
+            proxy_protocol: service
                 .annotations()
                 .get(PROXY_PROTOCOL_ANNOTATION)
                 .and_then(|text| ProxyProtocolVersion::parse(text)),
@@ -150,7 +150,7 @@ impl ServiceEndpoints {
             avoided,
             candidates: Arc::clone(&self.candidates),
             is_http2: self.is_http2,
-            told: self.told,
+            proxy_protocol: self.proxy_protocol,
             next: AtomicUsize::new(self.next.load(Ordering::Relaxed)),
             ..Self::default()
         })
@@ -266,7 +266,9 @@ struct EndpointFailures {
 
 impl OutlierEjection {
     pub(crate) fn record_connect_failure(&self, endpoint: SocketAddr) {
-        self.update(endpoint, |failures, now| failures.until = now + CONNECT_FAILURE_EJECTION);
+        self.update(endpoint, |failures, now| {
+            failures.until = now + CONNECT_FAILURE_EJECTION
+        });
     }
 
     /// Records a response, which may be an error.

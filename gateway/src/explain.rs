@@ -58,7 +58,7 @@ fn explain_port(port_config: &PortConfig, host: &str, url: &Uri, is_secure: bool
     };
     let handler = port_config.handler_for(host);
     let who = match handler {
-        HostHandler::Nobody => return format!("  returns 404: no listener matches {host}\n"),
+        HostHandler::Unserved => return format!("  returns 404: no listener matches {host}\n"),
         HostHandler::Ingress => {
             let table = port_config.ingress_table().filter(|_| is_secure);
             if let Some(HostHandshake::Passthrough(stream)) = table.and_then(|table| table.handshake(host)) {
@@ -81,7 +81,7 @@ fn explain_port(port_config: &PortConfig, host: &str, url: &Uri, is_secure: bool
                 ListenerHandler::Http(_) | ListenerHandler::Https(..) => {
                     format!("listener {} for {}", listener.name, listener.hosts)
                 }
-                ListenerHandler::Nothing | ListenerHandler::Waits => {
+                ListenerHandler::Nothing | ListenerHandler::AwaitingCertificate => {
                     return format!(
                         "  listener {} is not serving: see the Gateway's status\n",
                         listener.name
@@ -141,7 +141,7 @@ fn describe_paths(paths: &PathMatcher) -> String {
         PathMatcher::StartsWith(start) | PathMatcher::Uncompiled { prefix: start, .. } => {
             format!("paths starting with {start}")
         }
-        PathMatcher::Like(pattern) => format!("paths matching {}", pattern.as_str()),
+        PathMatcher::Regex(pattern) => format!("paths matching {}", pattern.as_str()),
         PathMatcher::Rest => "all other paths".to_owned(),
     }
 }

@@ -154,7 +154,7 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
         caches: caches.clone(),
         maps: ObjectWatches::new(&client, &notifier, &served),
         passwords: ObjectWatches::new(&client, &notifier, &served),
-        news: notifier.clone(),
+        notifier: notifier.clone(),
         host: config.host.clone(),
         plan: plan.clone(),
         planner: Planner::new(
@@ -175,7 +175,7 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
         own: config.published,
         taken: taken.clone(),
         addresses,
-        news: notifier,
+        notifier,
         statuses: new_statuses,
         budget,
         leads,

@@ -141,7 +141,7 @@ impl Metrics {
                 ListenerHandler::Http(site) | ListenerHandler::Https(site, _) => site.len(),
                 ListenerHandler::Tls(streams, _) => streams.len(),
                 ListenerHandler::Bytes(_) => 1,
-                ListenerHandler::Nothing | ListenerHandler::Waits => 0,
+                ListenerHandler::Nothing | ListenerHandler::AwaitingCertificate => 0,
             });
             own.sum::<usize>() + port_config.ingress.as_ref().map_or(0, |(table, _)| table.len())
         });

@@ -26,7 +26,7 @@ pub(crate) fn limit_message() -> String {
 
 pub(crate) struct ObjectWatches<K> {
     client: Client,
-    news: ChangeNotifier,
+    notifier: ChangeNotifier,
     shutdown: Shutdown,
     namespaces: Mutex<HashMap<String, NamespaceWatches<K>>>,
 }
@@ -71,7 +71,7 @@ impl<K: Object> ObjectWatches<K> {
     pub(crate) fn new(client: &Client, notifier: &ChangeNotifier, shutdown: &Shutdown) -> Self {
         Self {
             client: client.clone(),
-            news: notifier.clone(),
+            notifier: notifier.clone(),
             shutdown: shutdown.clone(),
             namespaces: Mutex::default(),
         }
@@ -106,7 +106,7 @@ impl<K: Object> ObjectWatches<K> {
             namespace.has_refused = true;
             return None;
         }
-        let notifier = self.news.clone();
+        let notifier = self.notifier.clone();
         let ending = self.shutdown.child();
         let params = ListParams::namespace(&key.namespace).fields(&format!("metadata.name={}", key.name));
         let cache = Informer::<K>::new(&self.client, &params)
@@ -179,7 +179,7 @@ impl<K: Object> ObjectWatches<K> {
             });
             namespace.count_missing();
             if std::mem::take(&mut namespace.has_refused) && !namespace.is_full() {
-                self.news.rules_changed();
+                self.notifier.rules_changed();
             }
             !namespace.watches.is_empty()
         });

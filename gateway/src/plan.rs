@@ -147,7 +147,7 @@ pub enum ListenerHandler {
     /// Forwards TCP or UDP.
     Bytes(Arc<StreamBackends>),
     /// Has no certificate yet: only ACME challenges are served.
-    Waits,
+    AwaitingCertificate,
     /// Closes connections, because something that it needs is missing.
     Nothing,
 }
@@ -179,7 +179,7 @@ pub(crate) enum HostHandler {
     /// The Ingress rules.
     Ingress,
     /// Nothing serves it.
-    Nobody,
+    Unserved,
 }
 
 impl PlanListener {
@@ -237,10 +237,10 @@ impl PortConfig {
         let listener = self.listeners.iter().position(|listener| listener.matches_host(host));
         match (listener, &self.ingress) {
             (_, Some(_)) if named => HostHandler::Ingress,
-            _ if self.is_rejected(host, listener) => HostHandler::Nobody,
+            _ if self.is_rejected(host, listener) => HostHandler::Unserved,
             (Some(number), _) => HostHandler::Listener(number),
             (None, Some(_)) => HostHandler::Ingress,
-            (None, None) => HostHandler::Nobody,
+            (None, None) => HostHandler::Unserved,
         }
     }
 
@@ -257,7 +257,7 @@ impl PortConfig {
             .any(|listener| listener.matches_host(host))
     }
 
-    /// The rule for a request with a raw path. `handler_for` is the result of [`PortConfig::handler_for`] for the host.
+    /// The rule for a request with a raw path. `handler` is the result of [`PortConfig::handler_for`] for the host.
     ///
     /// # Errors
     ///
@@ -286,7 +286,7 @@ impl PortConfig {
                     )
                 }
                 HostHandler::Ingress => self.ingress.as_ref()?.0.find(host, ask, &budget),
-                HostHandler::Nobody => None,
+                HostHandler::Unserved => None,
             }
         });
         if budget.is_exceeded() {
@@ -303,7 +303,7 @@ impl PortConfig {
                 tls.clone().filter(|_| table.handshake(host).is_none())
             }
             HostHandler::Listener(number) => self.listeners[number].quic_tls_config().cloned(),
-            HostHandler::Nobody => None,
+            HostHandler::Unserved => None,
         }
     }
 
@@ -321,7 +321,7 @@ impl PortConfig {
         let is_tls = |serves: &ListenerHandler| {
             matches!(
                 serves,
-                ListenerHandler::Https(..) | ListenerHandler::Tls(..) | ListenerHandler::Waits
+                ListenerHandler::Https(..) | ListenerHandler::Tls(..) | ListenerHandler::AwaitingCertificate
             )
         };
         self.listeners.iter().any(|listener| is_tls(&listener.serves))

@@ -113,7 +113,7 @@ impl Planner {
             secret: &|key| cluster.secret(key),
             config_map: &|key| cluster.config_map(key),
             namespace: &|name| cluster.namespace(name),
-            place: &|gateway| {
+            exposure: &|gateway| {
                 let service = cluster.gateway_service(gateway);
                 let service = service.as_deref();
                 if has_pool {
@@ -158,8 +158,9 @@ impl Planner {
         problems.extend(streams::add_to_plan(&mut plan, cluster, &self.services, has_pool));
         plan.prune_quic(self.has_http3);
         let topology = cluster.topology();
-        self.services
-            .refresh(None, |port, unreachable| cluster.endpoints(port, &topology, unreachable));
+        self.services.refresh(None, |port, unreachable| {
+            cluster.endpoints(port, &topology, unreachable)
+        });
         PlannerOutput {
             plan,
             statuses,

@@ -55,7 +55,7 @@ pub(crate) struct GatewayReconciler {
     pub maps: ObjectWatches<ConfigMap>,
     /// Individually watched non-TLS Secrets, as far as RBAC lets gateways read them.
     pub passwords: ObjectWatches<Secret>,
-    pub news: ChangeNotifier,
+    pub notifier: ChangeNotifier,
     /// This node's name.
     pub host: String,
     /// The active plan, which requests read.
@@ -126,7 +126,7 @@ impl GatewayReconciler {
         let is_checkpoint_stale = AtomicBool::new(false);
         let work = async {
             reconciler.wait_for_initial_sync(&subscribers).await;
-            reconciler.news.rules_changed();
+            reconciler.notifier.rules_changed();
             tokio::join!(
                 reconciler.follow_rules(&subscribers, &is_checkpoint_stale),
                 reconciler.follow_endpoints(&is_checkpoint_stale)
@@ -138,7 +138,7 @@ impl GatewayReconciler {
     /// Independent of the rules, so that a rollout never waits for another namespace's objects to be compiled.
     async fn follow_endpoints(&self, is_checkpoint_stale: &AtomicBool) {
         loop {
-            let changed = self.news.changed_endpoints(DEBOUNCE).await;
+            let changed = self.notifier.changed_endpoints(DEBOUNCE).await;
             let topology = self.topology();
             self.planner.services.refresh(Some(&changed), |port, unreachable| {
                 self.endpoints(port, &topology, unreachable)
@@ -158,7 +158,7 @@ impl GatewayReconciler {
         );
         loop {
             tokio::select! {
-                () = self.news.wait_for_rules() => {}
+                () = self.notifier.wait_for_rules() => {}
                 _ = reminders.tick() => reported.retain(|problem| !problem.loses_traffic()),
                 _ = sweeps.tick() => {
                     self.sweep(is_checkpoint_stale);
@@ -167,7 +167,7 @@ impl GatewayReconciler {
             }
             tokio::time::sleep(DEBOUNCE).await;
             // This rebuild includes the changes of the delay.
-            self.news.wait_for_rules().now_or_never();
+            self.notifier.wait_for_rules().now_or_never();
             let _attempt = failures.attempt();
             match self.rebuild(subscribers, &mut reported, objects_timeout).await {
                 Ok(()) => failures.succeeded(),
@@ -183,7 +183,7 @@ impl GatewayReconciler {
         // A hostname hold must expire even if kube-controller-manager is down.
         let expiry = self.planner.state.lock().tracker.next_expiry();
         if expiry.is_some_and(|end| end <= jiff::Timestamp::now()) {
-            self.news.rules_changed();
+            self.notifier.rules_changed();
         }
         if is_checkpoint_stale.swap(false, Ordering::Relaxed) {
             self.metrics.retain_series(self.plan.load().actions());
@@ -323,7 +323,7 @@ impl GatewayReconciler {
             passwords: index_by_key(self.passwords.cached_objects()),
             config_maps: index_by_key(self.maps.cached_objects()),
             namespaces: index_by_key(self.caches.namespaces.list()),
-            place: self.topology(),
+            topology: self.topology(),
             objects,
         };
         tokio::task::spawn_blocking(move || {

@@ -48,7 +48,7 @@ pub enum PathMatcher {
     /// A string prefix, as in an nginx `location`.
     StartsWith(String),
     /// A regular expression.
-    Like(Arc<Pattern>),
+    Regex(Arc<Pattern>),
     /// Stands in for a regex that was not compiled, and matches whatever that may have matched.
     Uncompiled {
         /// Compared without regard to case.
@@ -66,7 +66,7 @@ pub enum ValueMatcher {
     /// An exact value.
     One(String),
     /// A regular expression that must match the whole value.
-    Like(Arc<Pattern>),
+    Regex(Arc<Pattern>),
     /// Stands in for a regex that was not compiled.
     Any,
 }
@@ -96,7 +96,7 @@ impl PathMatcher {
                 .strip_prefix(top.as_str())
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
             Self::StartsWith(start) => path.starts_with(start),
-            Self::Like(pattern) => pattern.is_match(path),
+            Self::Regex(pattern) => pattern.is_match(path),
             Self::Uncompiled { prefix, .. } => path
                 .get(..prefix.len())
                 .is_some_and(|start| start.eq_ignore_ascii_case(prefix)),
@@ -108,7 +108,7 @@ impl PathMatcher {
     fn precedence(&self) -> (u8, Reverse<usize>) {
         match self {
             Self::One(path) => (0, Reverse(path.len())),
-            Self::Like(pattern) => (1, Reverse(pattern.as_str().len())),
+            Self::Regex(pattern) => (1, Reverse(pattern.as_str().len())),
             Self::Below(path) | Self::StartsWith(path) => (2, Reverse(path.len())),
             Self::Uncompiled { length, .. } => (1, Reverse(*length)),
             Self::Rest => (3, Reverse(0)),
@@ -120,7 +120,7 @@ impl ValueMatcher {
     fn matches(&self, value: &str, budget: &MatchBudget) -> bool {
         match self {
             Self::One(one) => one == value,
-            Self::Like(pattern) => budget.is_match(pattern, value),
+            Self::Regex(pattern) => budget.is_match(pattern, value),
             Self::Any => true,
         }
     }
@@ -150,7 +150,7 @@ impl RequestMatcher {
     pub(crate) fn matches(&self, ask: MatchInput<'_>, budget: &MatchBudget) -> bool {
         let is_method = self.method.as_ref().is_none_or(|method| method == ask.method);
         let is_path = || match &self.paths {
-            PathMatcher::Like(pattern) => budget.is_match(pattern, ask.path),
+            PathMatcher::Regex(pattern) => budget.is_match(pattern, ask.path),
             paths => paths.matches(ask.path),
         };
         budget.allows(RULE_STEPS)
@@ -341,7 +341,7 @@ mod tests {
             ),
             (
                 "a.test",
-                RequestMatcher::path(PathMatcher::Like(Pattern::new("^/n[0-9]+$").unwrap().into())),
+                RequestMatcher::path(PathMatcher::Regex(Pattern::new("^/n[0-9]+$").unwrap().into())),
             ),
         ]);
         let get = |target: &str| found(&site, Method::GET, target, &[]);

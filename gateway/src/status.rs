@@ -49,7 +49,7 @@ pub(crate) struct GatewayStatusWriter {
     /// The addresses of all live gateways.
     pub addresses: Arc<Mutex<BTreeSet<String>>>,
     /// Notified when those addresses change.
-    pub news: ChangeNotifier,
+    pub notifier: ChangeNotifier,
     /// The statuses to write.
     pub statuses: watch::Receiver<DesiredStatuses>,
     /// Limits the status updates of each object.
@@ -71,7 +71,7 @@ impl GatewayStatusWriter {
             while leadership.acquired().await {
                 self.leads.send_replace(true);
                 // The previous leader may not have reported the current problems.
-                self.news.rules_changed();
+                self.notifier.rules_changed();
                 tokio::select! {
                     () = self.write_statuses() => {}
                     () = leadership.lost() => {}
@@ -117,7 +117,7 @@ impl GatewayStatusWriter {
                 .flat_map(|(_, addresses)| addresses.iter().cloned())
                 .collect();
             if std::mem::replace(&mut *self.addresses.lock(), alive.clone()) != alive {
-                self.news.rules_changed();
+                self.notifier.rules_changed();
             }
             tokio::time::sleep(LEASE_RENEW_INTERVAL).await;
         }

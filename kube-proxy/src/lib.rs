@@ -252,7 +252,7 @@ async fn serve_dns(
             let server = DnsServer {
                 zone,
                 directory: Arc::new(caches.clone()),
-                known: CacheSyncGate::new(is_synced.clone()),
+                synced: CacheSyncGate::new(is_synced.clone()),
                 earlier: Some(caches.snapshot.clone()),
                 forwarder,
                 metrics: metrics.clone(),

@@ -65,7 +65,7 @@ pub(crate) async fn run(
         kernel,
         settings: SysctlManager::default(),
         mesh: (config.network.mode == NetworkMode::Wireguard).then(|| WireguardMesh::new(&config)),
-        told: None,
+        logged_outcome: None,
         ignored_cidrs: FailureLog::new(
             "route the pod CIDRs of all nodes",
             "remove that node and join it again, or correct clusterCIDR",
@@ -125,7 +125,7 @@ struct PodNetworkReconciler {
     settings: SysctlManager,
     mesh: Option<WireguardMesh>,
     /// The last logged outcome of writing the CNI configuration.
-    told: Option<CniWriteOutcome>,
+    logged_outcome: Option<CniWriteOutcome>,
     ignored_cidrs: FailureLog,
     /// Apart from the plan's failures, so that one node cannot make every kube-proxy unhealthy.
     rejected_routes: FailureLog,
@@ -239,7 +239,8 @@ impl PodNetworkReconciler {
     }
 
     fn log_cni_outcome(&mut self, written: CniWriteOutcome) {
-        if written == CniWriteOutcome::Before || self.told.as_ref() == Some(&written) && written != CniWriteOutcome::Now
+        if written == CniWriteOutcome::Before
+            || self.logged_outcome.as_ref() == Some(&written) && written != CniWriteOutcome::Now
         {
             return;
         }
@@ -257,7 +258,7 @@ impl PodNetworkReconciler {
                 "pods use another CNI configuration whose file name sorts before Keelson's; remove it"
             ),
         }
-        self.told = Some(written);
+        self.logged_outcome = Some(written);
     }
 }
 

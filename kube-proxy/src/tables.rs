@@ -58,7 +58,11 @@ impl NftTableWatcher {
         loop {
             monitor.drain();
             self.refresh();
-            if shutdown.run_until(monitor.wait_for_change(POLL_INTERVAL)).await.is_none() {
+            if shutdown
+                .run_until(monitor.wait_for_change(POLL_INTERVAL))
+                .await
+                .is_none()
+            {
                 return;
             }
         }

@@ -37,7 +37,7 @@ pub(crate) struct ApiServerClient {
     certificate_requests: LazyCache<PodCertificateRequest>,
     certificate_changes: watch::Sender<()>,
     /// The same objects, persisted across kubelet restarts.
-    remembered: Arc<ObjectCheckpoint>,
+    checkpoint: Arc<ObjectCheckpoint>,
     /// The checkpointed Services, tracked so that only changed ones are rewritten.
     remembered_services: Mutex<HashMap<ObjectKey, Arc<Service>>>,
 }
@@ -67,7 +67,7 @@ impl ApiServerClient {
             config_maps: ObjectCache::default(),
             secrets: ObjectCache::default(),
             classes: ObjectCache::default(),
-            remembered,
+            checkpoint: remembered,
             remembered_services: Mutex::default(),
         })
     }
@@ -89,7 +89,7 @@ impl ApiServerClient {
             Err(error) if error.is_not_found() => None,
             Err(error) if is_unavailable(&error) => {
                 if !answers.contains(&key)
-                    && let Some(object) = self.remembered.find(&key)
+                    && let Some(object) = self.checkpoint.find(&key)
                 {
                     answers.insert_stale(key.clone(), object);
                 }
@@ -101,9 +101,9 @@ impl ApiServerClient {
         };
         let size = object.as_ref().map_or(0, |object| object.encode().len());
         if answers.insert(key.clone(), object.clone(), size, Instant::now()) {
-            self.remembered.store(&key, object.as_deref());
+            self.checkpoint.store(&key, object.as_deref());
         } else {
-            self.remembered.remove::<K>(&key);
+            self.checkpoint.remove::<K>(&key);
         }
         Ok(object)
     }
@@ -121,10 +121,10 @@ impl ApiServerClient {
         let mut before = self.remembered_services.lock();
         for (key, service) in &by_key {
             if before.get(key).is_none_or(|before| !Arc::ptr_eq(before, service)) {
-                self.remembered.store(key, Some(service.as_ref()));
+                self.checkpoint.store(key, Some(service.as_ref()));
             }
         }
-        self.remembered.retain::<Service>(|key| by_key.contains_key(key));
+        self.checkpoint.retain::<Service>(|key| by_key.contains_key(key));
         *before = by_key;
     }
 }
@@ -419,7 +419,7 @@ impl ClusterApi for ApiServerClient {
     fn services(&self) -> Vec<Arc<Service>> {
         match self.services.has_synced() {
             true => self.services.list(),
-            false => self.remembered.all(),
+            false => self.checkpoint.all(),
         }
     }
 
@@ -451,13 +451,13 @@ impl ClusterApi for ApiServerClient {
         self.secrets.retain(|key| secrets.contains(key), now);
         if pods.is_empty() {
             self.remembered_services.lock().clear();
-            if let Err(error) = self.remembered.clear() {
+            if let Err(error) = self.checkpoint.clear() {
                 tracing::warn!(%error, "cannot clear the checkpointed objects of deleted pods");
             }
             return;
         }
         // The checkpoint may hold objects that have not been requested since the restart.
-        let remembered = &self.remembered;
+        let remembered = &self.checkpoint;
         remembered.retain::<ConfigMap>(|key| config_maps.contains(key) || self.config_maps.contains(key));
         remembered.retain::<Secret>(|key| secrets.contains(key) || self.secrets.contains(key));
         self.checkpoint_services(pods);

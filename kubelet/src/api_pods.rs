@@ -28,7 +28,7 @@ pub(crate) struct ApiPodSource {
     pub client: Client,
     pub services: Cache<Service>,
     /// The last observed Node.
-    pub known: watch::Receiver<Arc<Node>>,
+    pub observed_node: watch::Receiver<Arc<Node>>,
     pub pods: Arc<PodManager>,
     pub node: String,
     pub mirrors: Arc<MirrorPodManager>,
@@ -45,14 +45,14 @@ pub(crate) struct ApiPodSource {
     /// Whether readiness has been reported to systemd.
     pub is_ready: bool,
     /// The checkpoint from before this kubelet started.
-    pub remembered: Arc<ObjectCheckpoint>,
+    pub checkpoint: Arc<ObjectCheckpoint>,
 }
 
 impl ApiPodSource {
     /// Runs the API server's pods once the node is registered.
     pub(crate) async fn run(mut self) {
         // Service environment variables must be known before the first container starts.
-        let (mut node, services) = (self.known.clone(), self.services.clone());
+        let (mut node, services) = (self.observed_node.clone(), self.services.clone());
         let registered = async move { node.wait_for(|node| !node.uid().is_empty()).await.is_ok() };
         let synced = async move { tokio::join!(registered, services.synced()) };
         tokio::pin!(synced);
@@ -61,7 +61,7 @@ impl ApiPodSource {
             .await
             .is_err()
         {
-            earlier = resume_from_checkpoint(&self.remembered, &self.pods);
+            earlier = resume_from_checkpoint(&self.checkpoint, &self.pods);
             if !earlier.is_empty() && !self.is_ready {
                 daemon::notify::ready(&self.shutdown);
                 self.is_ready = true;
@@ -95,7 +95,7 @@ impl ApiPodSource {
         for pod in earlier.iter().filter(|pod| !is_there(pod)) {
             self.pods.handle_deletion(pod);
         }
-        self.remembered.retain::<Pod>(|key| cache.get(key).is_some());
+        self.checkpoint.retain::<Pod>(|key| cache.get(key).is_some());
         tokio::join!(
             self.mirrors.run(self.cluster.as_ref(), &self.metrics, stop.clone()),
             self.collector.run(stop)
@@ -103,7 +103,7 @@ impl ApiPodSource {
     }
 
     fn start_pod_informer(&self) -> Cache<Pod> {
-        let (pods, mirrors, remembered) = (self.pods.clone(), self.mirrors.clone(), self.remembered.clone());
+        let (pods, mirrors, remembered) = (self.pods.clone(), self.mirrors.clone(), self.checkpoint.clone());
         let params = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
         let statuses = self.statuses.clone();
         Informer::<Pod>::new(&self.client, &params)

@@ -24,7 +24,7 @@ pub(crate) struct ObjectCheckpoint {
     directory: PathBuf,
     /// Whether the tmpfs is mounted. Also serializes writing and clearing.
     is_mounted: Mutex<bool>,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl ObjectCheckpoint {
@@ -33,7 +33,7 @@ impl ObjectCheckpoint {
         Self {
             directory: root.join(CHECKPOINT_DIR),
             is_mounted: Mutex::new(false),
-            trouble: FailureLog::new(
+            failure_log: FailureLog::new(
                 "checkpoint the objects that pods need",
                 "check that the kubelet is allowed to mount; otherwise it cannot restart containers if it starts while the API server is unreachable",
             ),
@@ -43,8 +43,8 @@ impl ObjectCheckpoint {
     /// Stores an object; `None` records that it does not exist.
     pub(crate) fn store<K: Object>(&self, key: &ObjectKey, object: Option<&K>) {
         match self.try_store::<K>(key, object) {
-            Ok(()) => self.trouble.succeeded(),
-            Err(error) => self.trouble.failed(&error),
+            Ok(()) => self.failure_log.succeeded(),
+            Err(error) => self.failure_log.failed(&error),
         }
     }
 

@@ -165,7 +165,7 @@ async fn serve_until(
     let api_pods = ApiPodSource {
         client: kubelet.client.clone(),
         services,
-        known: status.node.clone(),
+        observed_node: status.node.clone(),
         pods,
         node: settings.node_name.clone(),
         mirrors: deps.mirrors.clone(),
@@ -178,7 +178,7 @@ async fn serve_until(
         collector,
         shutdown: shutdown.clone(),
         is_ready: settings.has_static_pod_source(),
-        remembered: checkpoint,
+        checkpoint,
     };
     tasks::spawn_critical("API pods", api_pods.run());
 
@@ -231,11 +231,11 @@ impl Kubelet<'_> {
             settings: self.settings.clone(),
             machine: self.machine.clone(),
             pressures: channels.pressures.subscribe(),
-            ends: channels.is_shutting_down.subscribe(),
+            is_shutting_down: channels.is_shutting_down.subscribe(),
             volumes: channels.volumes_in_use.subscribe(),
             network_ready: network_sender,
             features: features_sender,
-            known: node_sender,
+            observed_node: node_sender,
             recorder,
             metrics: self.metrics.clone(),
             devices: self.devices.clone(),
@@ -285,7 +285,7 @@ impl Kubelet<'_> {
             node: node.clone(),
             features: status.features.clone(),
             pressures: status.pressures.subscribe(),
-            ends: status.is_shutting_down.subscribe(),
+            is_shutting_down: status.is_shutting_down.subscribe(),
         };
         Ok(Arc::new(PodWorkerDeps {
             images: ImagePuller::new(
@@ -446,7 +446,7 @@ impl Kubelet<'_> {
             admitted: deps.admission.admitted.clone(),
             statuses: deps.statuses.clone(),
             metrics: self.metrics.clone(),
-            ends: status.is_shutting_down.clone(),
+            is_shutting_down: status.is_shutting_down.clone(),
         };
         tasks::spawn_critical("shutdown", manager.run(LogindPaths::default()));
     }

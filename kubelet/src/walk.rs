@@ -86,7 +86,7 @@ pub(crate) fn list_names(directory: &OwnedFd) -> io::Result<Vec<OsString>> {
     entries.map(|entry| Ok(entry?.file_name())).collect()
 }
 
-/// Visits everything under `open_root` in post-order, excluding `open_root` itself. Skips entries that vanish
+/// Visits everything under `top` in post-order, excluding `top` itself. Skips entries that vanish
 /// meanwhile.
 ///
 /// # Errors

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// A file-backed file system, unmounted on drop.
 struct LoopbackFs {
-    place: PathBuf,
+    mount_point: PathBuf,
     _folder: tempfile::TempDir,
 }
 
@@ -32,7 +32,7 @@ impl LoopbackFs {
             .args(["-o", "loop,prjquota"])
             .args([&disk, &mount_point]))?;
         Ok(Self {
-            place: mount_point,
+            mount_point,
             _folder: directory,
         })
     }
@@ -40,7 +40,7 @@ impl LoopbackFs {
 
 impl Drop for LoopbackFs {
     fn drop(&mut self) {
-        let _ = umount2(&self.place, MntFlags::MNT_DETACH);
+        let _ = umount2(&self.mount_point, MntFlags::MNT_DETACH);
     }
 }
 
@@ -80,8 +80,8 @@ fn volume_size_is_enforced_on_xfs() -> anyhow::Result<()> {
 fn check_size_is_enforced(mounted: Result<LoopbackFs, String>) -> anyhow::Result<()> {
     let mounted = mounted.map_err(anyhow::Error::msg)?;
     // The parents of a temporary directory belong to root.
-    let volumes = mounted.place.join("volumes");
-    for directory in mounted.place.ancestors().take(2) {
+    let volumes = mounted.mount_point.join("volumes");
+    for directory in mounted.mount_point.ancestors().take(2) {
         std::fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     }
     let own = |name: &str, mebibytes: u64| ProvisionedVolume {
@@ -117,19 +117,19 @@ fn check_size_is_enforced(mounted: Result<LoopbackFs, String>) -> anyhow::Result
         "it stays in the operator's project"
     );
 
-    let free = FsSpace::read(&mounted.place)?.free;
+    let free = FsSpace::read(&mounted.mount_point)?.free;
     for volume in [one, two, inside] {
         volume.remove()?;
         assert!(!volume.path.exists());
     }
     // XFS frees the blocks of deleted files in the background.
     let deadline = Instant::now() + Duration::from_secs(60);
-    while FsSpace::read(&mounted.place)?.free <= free {
+    while FsSpace::read(&mounted.mount_point)?.free <= free {
         anyhow::ensure!(Instant::now() < deadline, "removing the volumes freed no space");
         std::thread::sleep(Duration::from_millis(100));
     }
     // Only the operator's and root's quotas remain.
-    let report = Command::new("repquota").arg("-P").arg(&mounted.place).output();
+    let report = Command::new("repquota").arg("-P").arg(&mounted.mount_point).output();
     let text = String::from_utf8(report.context("run repquota, of the Debian package quota")?.stdout)?;
     assert_eq!(text.lines().filter(|line| line.starts_with('#')).count(), 2, "{text}");
     Ok(())

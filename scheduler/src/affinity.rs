@@ -19,7 +19,7 @@ pub struct PodAffinity {
     /// Required affinity terms.
     pub required: Vec<AffinityTerm>,
     /// Pods that match all required terms; only they count towards any of them.
-    pub company: Option<Arc<PodSelection>>,
+    pub required_selection: Option<Arc<PodSelection>>,
     /// Required anti-affinity terms.
     pub forbidden: Vec<AffinityTerm>,
     /// Preferred terms; anti-affinity has a negative weight.
@@ -65,7 +65,7 @@ impl PodAffinity {
             all.forbidden
                 .retain(|term| term.topology_key == crate::spread::HOSTNAME);
         }
-        all.company = match all.required.as_slice() {
+        all.required_selection = match all.required.as_slice() {
             [] => None,
             [only] => Some(only.pods.clone()),
             several => {

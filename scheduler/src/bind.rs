@@ -64,7 +64,7 @@ pub(crate) struct Binder {
     pub device_claims: Cache<ResourceClaim>,
     pub extenders: Arc<ExtenderClient>,
     /// Suppresses repeated logging of binding failures.
-    pub trouble: FailureLog,
+    pub failure_log: FailureLog,
     pub scheduled: PlanLog,
 }
 
@@ -222,7 +222,7 @@ impl Binder {
     }
 
     fn warn(&self, error: &dyn std::fmt::Display, pods: usize) {
-        match self.trouble.record_failure(error) {
+        match self.failure_log.record_failure(error) {
             true => tracing::warn!(%error, pods, "cannot write bindings, retrying"),
             false => tracing::debug!(%error, pods, "cannot write bindings"),
         }
@@ -232,7 +232,7 @@ impl Binder {
         let (pod, key) = (&*order.queued.pod, order.queued.pod.key.clone());
         let outcome = match outcome {
             Ok(()) => {
-                self.trouble.succeeded();
+                self.failure_log.succeeded();
                 self.scheduled.succeeded();
                 self.metrics
                     .scheduled(order.queued.attempts, Instant::now() - order.queued.since);
@@ -242,10 +242,10 @@ impl Binder {
             }
             Err(error) if error.is_not_found() || error.is_conflict() => {
                 tracing::info!(pod = %key, %error, "binding is obsolete");
-                Err(BindError::Moot)
+                Err(BindError::Obsolete)
             }
             Err(error) => {
-                match self.trouble.record_failure(&error) {
+                match self.failure_log.record_failure(&error) {
                     true => tracing::warn!(pod = %key, node = %order.node, %error, "binding rejected, retrying"),
                     false => tracing::debug!(pod = %key, node = %order.node, %error, "binding rejected"),
                 }

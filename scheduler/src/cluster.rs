@@ -26,7 +26,7 @@ pub struct ClusterCache {
     labelled: NodeLabelIndex,
     placed: HashMap<ObjectKey, PlacedPod>,
     /// Pods whose node is not in the cache, by node name.
-    homeless: HashMap<Arc<str>, Vec<Arc<PodInfo>>>,
+    without_node: HashMap<Arc<str>, Vec<Arc<PodInfo>>>,
     /// How many nodes have an image.
     image_nodes: HashMap<String, usize>,
     volumes: VolumeCache,
@@ -198,7 +198,7 @@ impl ClusterCache {
         self.positions.resize(self.positions.len().max(slot as usize + 1), 0);
         self.positions[slot as usize] = self.nodes.len();
         let mut info = NodeInfo::new(node, slot);
-        for pod in self.homeless.remove(&name).into_iter().flatten() {
+        for pod in self.without_node.remove(&name).into_iter().flatten() {
             self.counts.add(&pod, slot);
             info.add_pod(pod);
         }
@@ -233,7 +233,7 @@ impl ClusterCache {
         self.counts.set_node(gone.slot, None);
         self.free_slots.push(gone.slot);
         if !gone.pods.is_empty() {
-            self.homeless.insert(name, gone.pods);
+            self.without_node.insert(name, gone.pods);
         }
     }
 
@@ -260,7 +260,7 @@ impl ClusterCache {
                 self.counts.add(&pod, self.nodes[at].slot);
                 self.nodes[at].add_pod(pod.clone());
             }
-            None => self.homeless.entry(node.clone()).or_default().push(pod.clone()),
+            None => self.without_node.entry(node.clone()).or_default().push(pod.clone()),
         }
         self.placed.insert(pod.key.clone(), PlacedPod { node, pod });
     }
@@ -273,7 +273,7 @@ impl ClusterCache {
         let old = std::mem::replace(&mut placed.pod, pod.clone());
         let others = match self.index.get(&placed.node) {
             Some(&at) => Some(&mut self.nodes[at].pods),
-            None => self.homeless.get_mut(&placed.node),
+            None => self.without_node.get_mut(&placed.node),
         };
         if let Some(its) = others.into_iter().flatten().find(|other| Arc::ptr_eq(other, &old)) {
             *its = pod;
@@ -293,10 +293,10 @@ impl ClusterCache {
             self.counts.remove(&pod, self.nodes[at].slot);
             return self.nodes[at].remove_pod(&pod);
         }
-        if let Some(others) = self.homeless.get_mut(&node) {
+        if let Some(others) = self.without_node.get_mut(&node) {
             others.retain(|other| !Arc::ptr_eq(other, &pod));
             if others.is_empty() {
-                self.homeless.remove(&node);
+                self.without_node.remove(&node);
             }
         }
         true

@@ -169,7 +169,7 @@ impl NodePicker {
         let cycle = CycleContext {
             pod,
             cluster,
-            asked: &queries,
+            queries: &queries,
         };
         let feasible = self.find_feasible_nodes(cycle, None)?;
         Ok(self.choose(cycle, &feasible))

@@ -94,7 +94,7 @@ impl SchedulerLoop {
             claims: caches.claims.clone(),
             device_claims: caches.device_claims.clone(),
             extenders: extenders.clone(),
-            trouble: FailureLog::new("bind pods to their nodes", API_REMEDY),
+            failure_log: FailureLog::new("bind pods to their nodes", API_REMEDY),
             scheduled: PlanLog::for_successes("schedule pods"),
         });
         let binder_task = daemon::tasks::spawn_critical("binder", binder.clone().run(bindings));
@@ -103,7 +103,7 @@ impl SchedulerLoop {
             FailureReporter {
                 client: client.clone(),
                 events: events.clone(),
-                trouble: FailureLog::new("write the PodScheduled condition", API_REMEDY),
+                failure_log: FailureLog::new("write the PodScheduled condition", API_REMEDY),
             }
             .run(explained, shutdown.clone()),
         );
@@ -112,7 +112,7 @@ impl SchedulerLoop {
             client: client.clone(),
             events,
             outcomes: inputs.clone(),
-            trouble: FailureLog::new("preempt lower-priority pods", API_REMEDY),
+            failure_log: FailureLog::new("preempt lower-priority pods", API_REMEDY),
         };
         let scheduler =
             Scheduler::new(placers, SchedulingQueue::new(config.backoff)).with_extenders(config.extenders.clone());
@@ -200,7 +200,10 @@ impl SchedulerLoop {
                 daemon::spawn(async move {
                     let response = extenders.query(&pod, question).await;
                     // Fails only if the scheduler has stopped.
-                    let _ = inputs.send(SchedulerInput::Answered { number, answer: response });
+                    let _ = inputs.send(SchedulerInput::Answered {
+                        number,
+                        answer: response,
+                    });
                 });
             }
             SchedulingDecision::Explain {

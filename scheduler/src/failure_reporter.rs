@@ -42,7 +42,7 @@ pub(crate) struct FailureReporter {
     pub client: Client,
     pub events: EventRecorder,
     /// Suppresses repeated logging of write failures.
-    pub trouble: FailureLog,
+    pub failure_log: FailureLog,
 }
 
 impl FailureReporter {
@@ -65,11 +65,11 @@ impl FailureReporter {
             };
             match &written {
                 Err(error) if error.is_conflict() => {}
-                Err(error) => match self.trouble.record_failure(error) {
+                Err(error) => match self.failure_log.record_failure(error) {
                     true => tracing::warn!(pod = %pod.key, %error, "cannot write the PodScheduled condition"),
                     false => tracing::debug!(pod = %pod.key, %error, "cannot write the PodScheduled condition"),
                 },
-                Ok(_) => self.trouble.succeeded(),
+                Ok(_) => self.failure_log.succeeded(),
             }
             if written.unwrap_or(true) && !explanation.is_error {
                 self.events
@@ -89,7 +89,7 @@ fn unschedulable_status_patch(explanation: &SchedulingFailure, now: jiff::Timest
         is_error,
     } = explanation;
     let reason = if *is_error { "SchedulerError" } else { "Unschedulable" };
-    let reported = pod.wishes.as_ref().map(|details| &details.told);
+    let reported = pod.pending.as_ref().map(|details| &details.status);
     let mut status = serde_json::Map::new();
     if !is_promised && reported.is_some_and(|reported| reported.nominated.is_some()) {
         status.insert("nominatedNodeName".into(), serde_json::Value::Null);

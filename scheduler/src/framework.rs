@@ -19,7 +19,7 @@ pub struct CycleContext<'a> {
     pub pod: &'a PodInfo,
     pub cluster: &'a ClusterCache,
     /// The count queries registered for the pod.
-    pub asked: &'a PodQueries,
+    pub queries: &'a PodQueries,
 }
 
 /// A human-readable rejection reason.

@@ -67,7 +67,7 @@ pub struct PodInfo {
     /// Hash of the fields that selectors can see.
     pub likeness: u64,
     /// Present only until the pod is bound.
-    pub wishes: Option<Arc<PendingPodInfo>>,
+    pub pending: Option<Arc<PendingPodInfo>>,
 }
 
 /// Data needed only while a pod is pending.
@@ -86,7 +86,7 @@ pub struct PendingPodInfo {
     pub extended: Vec<ExtendedRequest>,
     /// The features that its node must declare.
     pub features: Vec<&'static str>,
-    pub told: SchedulingStatus,
+    pub status: SchedulingStatus,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -131,7 +131,7 @@ impl PodInfo {
             affinity: affinity.map(Arc::new),
             refusal: refusal.map(Box::from),
             likeness: 0,
-            wishes: node
+            pending: node
                 .is_none()
                 .then(|| Arc::new(PendingPodInfo::from_pod(pod, spec, has_topology))),
             node,
@@ -170,7 +170,7 @@ impl PodInfo {
         let mut pod = self.clone();
         pod.affinity = None;
         pod.refusal = Some(why.into());
-        if let Some(details) = &mut pod.wishes {
+        if let Some(details) = &mut pod.pending {
             Arc::make_mut(details).spread = PodSpread::default();
         }
         pod
@@ -193,7 +193,7 @@ impl PodInfo {
     /// The pod's node requirements; empty for a bound pod.
     pub(crate) fn spec(&self) -> &PodSpec {
         static EMPTY: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
-        self.wishes.as_ref().map_or(&EMPTY, |details| &details.spec)
+        self.pending.as_ref().map_or(&EMPTY, |details| &details.spec)
     }
 
     pub(crate) fn labels(&self) -> &BTreeMap<String, String> {
@@ -224,30 +224,30 @@ impl PodInfo {
 
     /// Its ResourceClaims, if it is pending.
     pub(crate) fn devices(&self) -> &[PodClaimRef] {
-        self.wishes.as_ref().map_or(&[], |details| &details.devices)
+        self.pending.as_ref().map_or(&[], |details| &details.devices)
     }
 
     pub(crate) fn extended_requests(&self) -> &[ExtendedRequest] {
-        self.wishes.as_ref().map_or(&[], |details| &details.extended)
+        self.pending.as_ref().map_or(&[], |details| &details.extended)
     }
 
     pub(crate) fn required_features(&self) -> &[&'static str] {
-        self.wishes.as_ref().map_or(&[], |details| &details.features)
+        self.pending.as_ref().map_or(&[], |details| &details.features)
     }
 
     pub(crate) fn gates(&self) -> &[String] {
-        self.wishes.as_ref().map_or(&[], |details| &details.gates)
+        self.pending.as_ref().map_or(&[], |details| &details.gates)
     }
 
     /// Its topology spread constraints, if it has no node yet.
     pub(crate) fn spread(&self) -> Option<&PodSpread> {
-        self.wishes.as_ref().map(|details| &details.spread)
+        self.pending.as_ref().map(|details| &details.spread)
     }
 
     /// A copy of the pod that uses these spread constraints if it has none of its own.
     pub(crate) fn with_default_spread(&self, constraints: &[TopologySpreadConstraint]) -> Self {
         let mut pod = self.clone();
-        if let Some(details) = pod.wishes.as_mut().filter(|details| !details.spread.is_strict) {
+        if let Some(details) = pod.pending.as_mut().filter(|details| !details.spread.is_strict) {
             let spread = PodSpread::by_profile(constraints, self, &details.spec);
             Arc::make_mut(details).spread = spread;
         }
@@ -298,7 +298,7 @@ impl PodInfo {
 
     /// Whether both pods have the same scheduling requirements, ignoring status.
     pub(crate) fn same_requirements(&self, other: &Self) -> bool {
-        let are_same = match (&self.wishes, &other.wishes) {
+        let are_same = match (&self.pending, &other.pending) {
             (Some(a), Some(b)) => {
                 (&a.spec, &a.spread, &a.gates, &a.devices) == (&b.spec, &b.spread, &b.gates, &b.devices)
             }
@@ -345,7 +345,7 @@ impl PendingPodInfo {
             devices: claim::resolved(pod).map(|(_, claim)| claim).collect(),
             extended: extended_requests(spec),
             features: predicates::declared_features::required_to_run(spec),
-            told: SchedulingStatus {
+            status: SchedulingStatus {
                 condition: conditions.find(|condition| condition.type_ == "PodScheduled").cloned(),
                 nominated: status
                     .and_then(|status| status.nominated_node_name.clone())

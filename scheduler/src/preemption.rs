@@ -62,7 +62,7 @@ struct CachedPdb {
     /// `status.disruptionsAllowed`.
     allowed: i32,
     /// `status.disruptedPods`, which are already deducted from `allowed`.
-    going: BTreeSet<String>,
+    disrupted: BTreeSet<String>,
 }
 
 impl PdbCache {
@@ -79,7 +79,7 @@ impl PdbCache {
         let protected = CachedPdb {
             selector,
             allowed,
-            going: going.map(|(pod, _)| pod.clone()).collect(),
+            disrupted: going.map(|(pod, _)| pod.clone()).collect(),
         };
         let namespace = self.0.entry(budget.namespace().to_owned()).or_default();
         namespace.insert(budget.name().to_owned(), protected);
@@ -102,10 +102,9 @@ impl PdbCache {
             let Some((namespace, budgets)) = self.0.get_key_value(&pod.key.namespace) else {
                 return false;
             };
-            for (name, budget) in budgets
-                .iter()
-                .filter(|(_, budget)| budget.selector.matches(pod.labels()) && !budget.going.contains(&pod.key.name))
-            {
+            for (name, budget) in budgets.iter().filter(|(_, budget)| {
+                budget.selector.matches(pod.labels()) && !budget.disrupted.contains(&pod.key.name)
+            }) {
                 let gone = gone.entry((namespace, name)).or_default();
                 *gone += 1;
                 breaks |= *gone > budget.allowed;
@@ -150,7 +149,7 @@ pub(crate) fn candidates(
     let mut rehearsal = DryRun {
         placer,
         pod,
-        asked: &queries,
+        queries: &queries,
         cluster,
         budgets,
     };
@@ -185,7 +184,7 @@ struct PotentialVictim {
 struct DryRun<'a> {
     placer: &'a NodePicker,
     pod: &'a Arc<PodInfo>,
-    asked: &'a PodQueries,
+    queries: &'a PodQueries,
     cluster: &'a mut ClusterCache,
     budgets: &'a PdbCache,
 }
@@ -195,7 +194,7 @@ impl DryRun<'_> {
         CycleContext {
             pod: self.pod,
             cluster: self.cluster,
-            asked: self.asked,
+            queries: self.queries,
         }
     }
 

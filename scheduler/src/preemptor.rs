@@ -22,7 +22,7 @@ pub(crate) struct Preemptor {
     pub events: EventRecorder,
     pub outcomes: mpsc::UnboundedSender<SchedulerInput>,
     /// Suppresses repeated logging of failures.
-    pub trouble: FailureLog,
+    pub failure_log: FailureLog,
 }
 
 impl Preemptor {
@@ -30,10 +30,10 @@ impl Preemptor {
     pub(crate) async fn preempt(&self, pod: &PodInfo, preemption: &Preemption) {
         let _slot = self.slots.get(pod.key.namespace.clone()).acquire_owned().await;
         let Err(error) = self.nominate_and_evict(pod, preemption).await else {
-            return self.trouble.succeeded();
+            return self.failure_log.succeeded();
         };
         let (node, is_about_pod) = (&preemption.node, error.is_not_found() || error.is_conflict());
-        match !is_about_pod && self.trouble.record_failure(&error) {
+        match !is_about_pod && self.failure_log.record_failure(&error) {
             true => tracing::warn!(pod = %pod.key, node, %error, "preemption failed, retrying"),
             false => tracing::debug!(pod = %pod.key, node, %error, "preemption failed"),
         }

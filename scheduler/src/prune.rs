@@ -78,10 +78,14 @@ impl PruneTree {
 
     fn add(&mut self, path: &[u32]) {
         let [number, rest @ ..] = path else { return };
-        let at = self.0.iter().position(|(existing, _)| existing == number).unwrap_or_else(|| {
-            self.0.push((*number, (!rest.is_empty()).then(Self::default)));
-            self.0.len() - 1
-        });
+        let at = self
+            .0
+            .iter()
+            .position(|(existing, _)| existing == number)
+            .unwrap_or_else(|| {
+                self.0.push((*number, (!rest.is_empty()).then(Self::default)));
+                self.0.len() - 1
+            });
         if let Some(part) = &mut self.0[at].1 {
             part.add(rest);
         }

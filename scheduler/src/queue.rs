@@ -39,7 +39,7 @@ enum QueueState {
     /// Ready; ordered by this sequence number.
     Active(u64),
     /// Ready, but deferred until the current extender call is done.
-    Aside(u64),
+    Deferred(u64),
     /// Backing off until then, regardless of events.
     Backoff(Instant),
     /// Unschedulable until an event concerns one of these plugins, but at least until `earliest`.
@@ -54,7 +54,7 @@ impl QueueState {
     /// When the state expires.
     fn due(&self) -> Option<Instant> {
         match self {
-            Self::Gated | Self::Active(_) | Self::Aside(_) => None,
+            Self::Gated | Self::Active(_) | Self::Deferred(_) => None,
             Self::Backoff(until) => Some(*until),
             Self::Rejected { latest, .. } => Some(*latest),
         }
@@ -157,7 +157,7 @@ impl SchedulingQueue {
         let is_ready = match &state {
             QueueState::Active(_) => old.priority != queued.pod.priority,
             QueueState::Rejected { .. } => !old.same_requirements(&queued.pod),
-            QueueState::Backoff(_) | QueueState::Gated | QueueState::Aside(_) => false,
+            QueueState::Backoff(_) | QueueState::Gated | QueueState::Deferred(_) => false,
         };
         if is_ready {
             self.tickets += 1;
@@ -181,7 +181,7 @@ impl SchedulingQueue {
         self.take(&key);
         match state {
             QueueState::Active(ticket) => self.active.insert(&queued.pod, ticket),
-            QueueState::Aside(ticket) => self.aside.insert(&queued.pod, ticket),
+            QueueState::Deferred(ticket) => self.aside.insert(&queued.pod, ticket),
             _ => {}
         }
         if let Some(due) = state.due() {
@@ -198,7 +198,7 @@ impl SchedulingQueue {
         let (key, waiting) = self.pods.remove_entry(key)?;
         match waiting.state {
             QueueState::Active(ticket) => self.active.remove(&waiting.queued.pod, ticket),
-            QueueState::Aside(ticket) => self.aside.remove(&waiting.queued.pod, ticket),
+            QueueState::Deferred(ticket) => self.aside.remove(&waiting.queued.pod, ticket),
             _ => {}
         }
         if let QueueState::Rejected { by, .. } = &waiting.state
@@ -246,7 +246,7 @@ impl SchedulingQueue {
             && let Some(QueueEntry { queued, state }) = self.take(&key.clone())
         {
             let state = match state {
-                QueueState::Active(ticket) => QueueState::Aside(ticket),
+                QueueState::Active(ticket) => QueueState::Deferred(ticket),
                 other => other,
             };
             self.insert(queued, state);
@@ -259,7 +259,7 @@ impl SchedulingQueue {
             && let Some(QueueEntry { queued, state }) = self.take(&key)
         {
             let state = match state {
-                QueueState::Aside(ticket) => QueueState::Active(ticket),
+                QueueState::Deferred(ticket) => QueueState::Active(ticket),
                 other => other,
             };
             self.insert(queued, state);

@@ -82,7 +82,7 @@ pub enum SchedulerInput {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BindError {
     /// The pod is deleted or already bound; its own event will follow.
-    Moot,
+    Obsolete,
     /// A retryable failure.
     Failed,
 }
@@ -229,7 +229,10 @@ impl Scheduler {
                     self.queue.retry(&key, now);
                 }
             }
-            SchedulerInput::Answered { number, answer: response } => self.on_extender_response(number, response),
+            SchedulerInput::Answered {
+                number,
+                answer: response,
+            } => self.on_extender_response(number, response),
         }
     }
 
@@ -296,7 +299,11 @@ impl Scheduler {
     /// Another scheduler or a previous leader may have set `nominatedNodeName`. Local decisions are newer than the
     /// status.
     fn sync_nomination(&mut self, old: Option<&Arc<PodInfo>>, pod: &Arc<PodInfo>, now: Instant) {
-        let nominated_node = |pod: &Arc<PodInfo>| pod.wishes.as_ref().and_then(|details| details.told.nominated.clone());
+        let nominated_node = |pod: &Arc<PodInfo>| {
+            pod.pending
+                .as_ref()
+                .and_then(|details| details.status.nominated.clone())
+        };
         let old = old.and_then(nominated_node);
         let new = nominated_node(pod);
         self.nominees.update_pod(pod, &mut self.cluster);
@@ -342,7 +349,7 @@ impl Scheduler {
         let change = match &existing {
             Some(existing) if existing.same_footprint(pod) => {
                 self.cluster.refresh_pod(pod.clone());
-                if existing.wishes.is_none() {
+                if existing.pending.is_none() {
                     return;
                 }
                 // It was only assumed so far; pods with affinity to it may be waiting.
@@ -466,7 +473,7 @@ impl Scheduler {
         let cycle = CycleContext {
             pod,
             cluster,
-            asked: &queries,
+            queries: &queries,
         };
         let mut feasible = isolate(&pod.key, || placer.find_feasible_nodes(cycle, promised))
             .map_err(|why| FitError::refused(cluster, why))??;
@@ -477,11 +484,18 @@ impl Scheduler {
     }
 
     /// Rechecks previously found nodes against the current cluster state.
-    fn confirm(&self, pod: &Arc<PodInfo>, queries: &PodQueries, found: FeasibleNodes) -> Result<FeasibleNodes, FitError> {
+    fn confirm(
+        &self,
+        pod: &Arc<PodInfo>,
+        queries: &PodQueries,
+        found: FeasibleNodes,
+    ) -> Result<FeasibleNodes, FitError> {
         let cluster = &self.cluster;
         let placer = self.placers.for_pod(pod);
-        isolate(&pod.key, || placer.confirm(CycleContext { pod, cluster, asked: queries }, found))
-            .map_err(|why| FitError::refused(cluster, why))?
+        isolate(&pod.key, || {
+            placer.confirm(CycleContext { pod, cluster, queries }, found)
+        })
+        .map_err(|why| FitError::refused(cluster, why))?
     }
 
     /// Assumes the pod on the best of these nodes; `added` gives the extender scores.
@@ -497,7 +511,7 @@ impl Scheduler {
         let cluster = &self.cluster;
         let placer = self.placers.for_pod(pod);
         let node = placer
-            .choose_with(CycleContext { pod, cluster, asked: queries }, feasible, added)
+            .choose_with(CycleContext { pod, cluster, queries }, feasible, added)
             .node;
         if let Some((promised, _)) = self.nominees.withdraw(&pod.key, &mut self.cluster)
             && promised != node
@@ -578,7 +592,7 @@ impl Scheduler {
             let cycle = CycleContext {
                 pod,
                 cluster: &self.cluster,
-                asked: &queries,
+                queries: &queries,
             };
             // Victims on a dead node never terminate.
             if placer.is_resolvable(cycle, &self.cluster.nodes()[at]) {

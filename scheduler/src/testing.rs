@@ -305,7 +305,7 @@ impl PodBuilder {
 pub(crate) fn cycle<'a>(pod: &'a PodInfo, cluster: &'a ClusterCache) -> CycleContext<'a> {
     static NOTHING: LazyLock<PodQueries> = LazyLock::new(PodQueries::default);
     let queries = &NOTHING;
-    CycleContext { pod, cluster, asked: queries }
+    CycleContext { pod, cluster, queries }
 }
 
 /// The nodes that pass a filter for a pod.
@@ -314,7 +314,7 @@ pub(crate) fn fitting(filter: &dyn Filter, cluster: &mut ClusterCache, pod: &Arc
     let cycle = CycleContext {
         pod,
         cluster,
-        asked: &queries,
+        queries: &queries,
     };
     let check = filter.prepare(cycle);
     let fits = |node: &&NodeInfo| {

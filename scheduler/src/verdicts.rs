@@ -31,7 +31,7 @@ pub(crate) fn explain(pod: &Arc<PodInfo>, profile: &SchedulingProfile, cluster: 
     let cycle = CycleContext {
         pod,
         cluster,
-        asked: &queries,
+        queries: &queries,
     };
     let explanation = match cluster.refusal(pod) {
         Some(why) => Err(why),

@@ -47,7 +47,7 @@ pub(crate) struct VolumeCache {
     /// Assumed bindings, by volume.
     promised: HashMap<String, ObjectKey>,
     /// Assumed selected nodes for provisioning, by claim.
-    places: HashMap<ObjectKey, String>,
+    selected_nodes: HashMap<ObjectKey, String>,
     /// Scheduled pods, by the PVCs that they use.
     users: HashMap<ObjectKey, Vec<ObjectKey>>,
     /// Per-driver volume limits of each node that has any.
@@ -57,7 +57,7 @@ pub(crate) struct VolumeCache {
     /// Drivers whose volumes keep a pod from nodes without the driver.
     mandatory: HashSet<String>,
     /// Drivers that report storage capacity.
-    telling: HashSet<String>,
+    capacity_drivers: HashSet<String>,
     /// The reported CSIStorageCapacity objects.
     left: HashMap<ObjectKey, StorageCapacity>,
 }
@@ -160,7 +160,7 @@ impl VolumeCache {
             .spec
             .prevent_pod_scheduling_if_missing
             .filter(|_| Feature::VolumeLimitScaling.enabled());
-        set(&mut self.telling, driver.spec.storage_capacity) | set(&mut self.mandatory, is_mandatory)
+        set(&mut self.capacity_drivers, driver.spec.storage_capacity) | set(&mut self.mandatory, is_mandatory)
     }
 
     pub(crate) fn on_capacity_event(&mut self, event: &Event<CSIStorageCapacity>) {
@@ -174,7 +174,7 @@ impl VolumeCache {
 
     /// Whether the driver reports enough capacity accessible from the node (KEP-1472).
     fn has_capacity(&self, claim: &PersistentVolumeClaim, class: &StorageClass, node: NodeLabelsRef<'_>) -> bool {
-        let is_tracked = requested_bytes(claim) > 0 && self.telling.contains(&class.provisioner);
+        let is_tracked = requested_bytes(claim) > 0 && self.capacity_drivers.contains(&class.provisioner);
         !is_tracked || self.capacities(claim, class, node).next().is_some()
     }
 
@@ -185,7 +185,10 @@ impl VolumeCache {
         class: &StorageClass,
         node: NodeLabelsRef<'_>,
     ) -> impl Iterator<Item = &StorageCapacity> {
-        let (size, is_tracked) = (requested_bytes(claim), self.telling.contains(&class.provisioner));
+        let (size, is_tracked) = (
+            requested_bytes(claim),
+            self.capacity_drivers.contains(&class.provisioner),
+        );
         self.left.values().filter(move |left| {
             is_tracked && left.class == class.name() && left.largest >= size && left.nodes.matches(node.labels)
         })
@@ -335,7 +338,10 @@ impl VolumeCache {
             Some(promised) => volume.name() == promised,
             None => predicates::volume::class_of_volume(volume) == class.name(),
         };
-        let node = claim.annotations().get(SELECTED_NODE).or_else(|| self.places.get(&key));
+        let node = claim
+            .annotations()
+            .get(SELECTED_NODE)
+            .or_else(|| self.selected_nodes.get(&key));
         needs.open.push(UnboundClaim {
             claim,
             class,
@@ -431,7 +437,9 @@ impl VolumeCache {
         for step in steps {
             match step {
                 VolumeBindingStep::Keep { volume, claim } => drop(self.promised.insert(volume.clone(), claim.clone())),
-                VolumeBindingStep::Provision { claim } => drop(self.places.insert(claim.clone(), node.to_owned())),
+                VolumeBindingStep::Provision { claim } => {
+                    drop(self.selected_nodes.insert(claim.clone(), node.to_owned()))
+                }
             }
         }
     }
@@ -441,11 +449,11 @@ impl VolumeCache {
         if pod.claims.is_empty() {
             return false;
         }
-        let promises = self.promised.len() + self.places.len();
+        let promises = self.promised.len() + self.selected_nodes.len();
         let is_theirs = |claim: &ObjectKey| pod.claims.iter().any(|(own, _)| own == claim);
         self.promised.retain(|_, claim| !is_theirs(claim));
-        self.places.retain(|claim, _| !is_theirs(claim));
-        self.promised.len() + self.places.len() < promises
+        self.selected_nodes.retain(|claim, _| !is_theirs(claim));
+        self.promised.len() + self.selected_nodes.len() < promises
     }
 }
 

@@ -96,7 +96,10 @@ mod tests {
                 )
                 .await;
             let message = outcome.err().map(|e| e.message).unwrap_or_default();
-            assert!(message.ends_with(want) && message.is_empty() == want.is_empty(), "{message}");
+            assert!(
+                message.ends_with(want) && message.is_empty() == want.is_empty(),
+                "{message}"
+            );
         }
     }
 }

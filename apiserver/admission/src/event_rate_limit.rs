@@ -35,7 +35,7 @@ struct EventLimit {
     name: String,
     qps: f64,
     burst: f64,
-    most: usize,
+    cache_size: usize,
     buckets: Mutex<(HashMap<String, EventTokenBucket>, VecDeque<String>)>,
 }
 
@@ -51,7 +51,7 @@ impl EventLimit {
                 filled: now,
             };
             buckets.insert(key.to_owned(), full);
-            if let (true, Some(oldest)) = (buckets.len() > self.most, order.front().cloned()) {
+            if let (true, Some(oldest)) = (buckets.len() > self.cache_size, order.front().cloned()) {
                 order.pop_front();
                 buckets.remove(&oldest);
             }
@@ -117,7 +117,7 @@ impl EventRateLimit {
                 name: item.r#type,
                 qps: qps as f64,
                 burst: burst as f64,
-                most: usize::try_from(cache)
+                cache_size: usize::try_from(cache)
                     .ok()
                     .filter(|n| *n > 0)
                     .unwrap_or(DEFAULT_CACHE_SIZE),

@@ -588,7 +588,10 @@ mod tests {
                 .validate(&NodeRestriction, AdmissionOperation::Create, "", "pods", &pod, None)
                 .await;
             let message = outcome.err().map(|e| e.message).unwrap_or_default();
-            assert!(message.ends_with(want) && message.is_empty() == want.is_empty(), "{message}");
+            assert!(
+                message.ends_with(want) && message.is_empty() == want.is_empty(),
+                "{message}"
+            );
         }
         fixture.subresource = "binding";
         let refused = fixture

@@ -39,7 +39,11 @@ impl AdmissionPlugin for OwnerReferencesPermissionEnforcement {
         .await?;
         let blocks = |reference: &&Value| reference.get("blockOwnerDeletion") == Some(&Value::Bool(true));
         let old_uids: std::collections::HashSet<&str> = before.iter().filter(blocks).map(|r| text(r, "/uid")).collect();
-        for reference in after.iter().filter(blocks).filter(|r| !old_uids.contains(text(r, "/uid"))) {
+        for reference in after
+            .iter()
+            .filter(blocks)
+            .filter(|r| !old_uids.contains(text(r, "/uid")))
+        {
             let finalize = finalizers(request, reference)?;
             let why =
                 "cannot set blockOwnerDeletion if an ownerReference refers to a resource you can't set finalizers on";

@@ -96,7 +96,8 @@ pub(super) fn enabled(
         .map(|entry| {
             let settings = config.plugins.get(entry.name).unwrap_or(&Value::Null);
             let plugin = (entry.make)(settings, context);
-            plugin.map(|plugin| (entry.name, plugin))
+            plugin
+                .map(|plugin| (entry.name, plugin))
                 .map_err(|what| ConfigError::Usage(format!("--admission-control-config-file: {}: {what}", entry.name)))
         })
         .collect()

@@ -28,7 +28,11 @@ impl PodNodeSelector {
                 .map_err(|why| format!("podNodeSelectorPluginConfig.{name}: {why}"))?;
             Ok((name.clone(), labels))
         };
-        let selectors = configured.into_iter().flatten().map(read).collect::<Result<_, String>>()?;
+        let selectors = configured
+            .into_iter()
+            .flatten()
+            .map(read)
+            .collect::<Result<_, String>>()?;
         Ok(Self { selectors })
     }
 

@@ -49,7 +49,7 @@ struct LimitedResource {
 pub(super) struct ResourceQuota {
     limited: Vec<LimitedResource>,
     /// Serializes charges per namespace; concurrent ones would fail each other's revision condition.
-    turns: Vec<Arc<Mutex<()>>>,
+    locks: Vec<Arc<Mutex<()>>>,
 }
 
 impl ResourceQuota {
@@ -71,7 +71,7 @@ impl ResourceQuota {
         }
         Ok(Self {
             limited,
-            turns: (0..LOCK_SHARDS).map(|_| Arc::default()).collect(),
+            locks: (0..LOCK_SHARDS).map(|_| Arc::default()).collect(),
         })
     }
 
@@ -79,7 +79,7 @@ impl ResourceQuota {
         let mut hasher = DefaultHasher::new();
         namespace.hash(&mut hasher);
         let index = usize::try_from(hasher.finish() % LOCK_SHARDS as u64).unwrap_or(0);
-        self.turns.get(index).cloned()
+        self.locks.get(index).cloned()
     }
 }
 
@@ -157,7 +157,7 @@ impl AdmissionPlugin for ResourceQuota {
             return Ok(());
         }
         if let (false, Some(lock)) = (request.dry_run(), self.namespace_lock(namespace)) {
-            reservation.turns.push(lock.lock_owned().await);
+            reservation.locks.push(lock.lock_owned().await);
         }
         let counted = QuotaEvaluator {
             group: &request.resource.group,

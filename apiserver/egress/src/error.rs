@@ -11,7 +11,7 @@ use super::connect::ConnectError;
 pub enum TargetError {
     /// Neither a URL nor a service.
     #[error("either service or url must be specified")]
-    NoPlace,
+    NoDestination,
     /// Not an absolute URL.
     #[error("{0:?} is not an absolute URL")]
     Url(String),

@@ -98,7 +98,7 @@ impl KubeconfigClient {
         let target = EgressTarget {
             roots: cluster.roots(base).map_err(bad)?,
             identity: user.identity(base).map_err(bad)?,
-            place: Destination::Url(cluster.server),
+            destination: Destination::Url(cluster.server),
         };
         Ok(KubeconfigClient {
             caller: outgoing.client(&target).map_err(|error| bad(error.to_string()))?,

@@ -89,7 +89,7 @@ pub enum Destination {
 /// A destination with its TLS settings.
 #[derive(Debug, Clone)]
 pub struct EgressTarget {
-    pub place: Destination,
+    pub destination: Destination,
     /// Trusted CAs.
     pub roots: TrustRoots,
     /// The client certificate.
@@ -115,14 +115,14 @@ impl EgressTarget {
                 };
                 Destination::Service(service, text("/service/path"))
             }
-            _ => return Err(TargetError::NoPlace),
+            _ => return Err(TargetError::NoDestination),
         };
         let roots = match text("/caBundle") {
             empty if empty.is_empty() => TrustRoots::System,
             bundle => TrustRoots::Bundle(STANDARD.decode(bundle).map_err(|_| TargetError::Bundle)?),
         };
         Ok(Self {
-            place: destination,
+            destination,
             roots,
             identity: None,
         })
@@ -187,7 +187,7 @@ impl Egress {
 
     fn connector(&self, route: EgressRoute, config: Arc<ClientConfig>) -> EgressConnector {
         let class = match route {
-            EgressRoute::Direct | EgressRoute::Through(_) => self.url_class,
+            EgressRoute::Direct | EgressRoute::Proxied(_) => self.url_class,
             EgressRoute::Proxied | EgressRoute::Service(_) | EgressRoute::Grpc => Some(TrafficClass::Cluster),
             EgressRoute::Address(_) => None,
         };
@@ -220,13 +220,13 @@ impl Egress {
     /// The URL, the bundle or the certificate is invalid.
     pub fn client(&self, target: &EgressTarget) -> Result<EgressClient, TargetError> {
         let config = tls::config(&target.roots, target.identity.clone())?;
-        match &target.place {
+        match &target.destination {
             Destination::Url(url) => {
                 let base: Uri = url.parse().map_err(|_| TargetError::Url(url.clone()))?;
                 if base.host().is_none() {
                     return Err(TargetError::Url(url.clone()));
                 }
-                let route = self.proxy.clone().map_or(EgressRoute::Direct, EgressRoute::Through);
+                let route = self.proxy.clone().map_or(EgressRoute::Direct, EgressRoute::Proxied);
                 Ok(EgressClient::new(base, self.connector(route, config)))
             }
             Destination::Service(service, path) => {
@@ -279,7 +279,7 @@ pub struct EgressClient {
     base: Uri,
     /// A trait object, so that the compiler need not check all of hyper's and rustls' types for `Send` in every future
     /// that holds a client.
-    ways: Arc<dyn Deref<Target = ClientInner> + Send + Sync>,
+    inner: Arc<dyn Deref<Target = ClientInner> + Send + Sync>,
 }
 
 struct ClientInner {
@@ -317,7 +317,7 @@ impl EgressClient {
         };
         Self {
             base,
-            ways: Arc::new(Box::new(inner)),
+            inner: Arc::new(Box::new(inner)),
         }
     }
 
@@ -452,10 +452,10 @@ impl EgressClient {
         }
         let request = request.body(full(body)).map_err(CallError::request)?;
         let balanced = match method == Method::POST && Feature::WebhookRoundTripLoadBalancing.enabled() {
-            true => self.ways.endpoints.next(&self.ways.connector).await,
+            true => self.inner.endpoints.next(&self.inner.connector).await,
             false => None,
         };
-        let sent = balanced.as_ref().unwrap_or(&self.ways.pool).request(request).await;
+        let sent = balanced.as_ref().unwrap_or(&self.inner.pool).request(request).await;
         let response = sent.map_err(|error| CallError::sent(method.clone(), url, &error))?;
         let (head, body) = response.into_parts();
         let body = match Limited::new(body, limit).collect().await {
@@ -474,7 +474,7 @@ impl EgressClient {
     pub fn send(&self, request: http::Request<Body>) -> ResponseFuture<'_, http::Response<Incoming>> {
         let (method, url) = (request.method().clone(), request.uri().to_string());
         Box::pin(async move {
-            let outcome = self.ways.pool.request(request).await;
+            let outcome = self.inner.pool.request(request).await;
             outcome.map_err(|error| CallError::sent(method, &url, &error))
         })
     }
@@ -493,7 +493,7 @@ impl EgressClient {
         let url = uri.to_string();
         let failed = |error: &(dyn std::error::Error + 'static)| CallError::sent(method.clone(), &url, error);
         let link = self
-            .ways
+            .inner
             .connector
             .connect(&uri, false)
             .await

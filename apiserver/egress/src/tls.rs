@@ -78,7 +78,7 @@ pub fn config(roots: &TrustRoots, identity: Option<Arc<ClientIdentity>>) -> Resu
 /// WebPKI verification that also accepts a server certificate listed in the bundle itself.
 #[derive(Debug)]
 struct BundleVerifier {
-    known: Vec<CertificateDer<'static>>,
+    pinned: Vec<CertificateDer<'static>>,
     chain: Option<Arc<WebPkiServerVerifier>>,
 }
 
@@ -92,7 +92,7 @@ impl BundleVerifier {
             0 => None,
             _ => Some(builder.build().map_err(|error| Error::General(error.to_string()))?),
         };
-        Ok(Self { known: pinned, chain })
+        Ok(Self { pinned, chain })
     }
 
     /// Verifies a server certificate that is itself in the bundle; only name and validity period remain to be checked.
@@ -123,7 +123,7 @@ impl ServerCertVerifier for BundleVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.known.iter().any(|pinned| pinned == leaf) {
+        if self.pinned.iter().any(|pinned| pinned == leaf) {
             return self.verify_pinned(leaf, name, now);
         }
         let unknown = Error::InvalidCertificate(CertificateError::UnknownIssuer);

@@ -264,7 +264,10 @@ mod tests {
                 response("x", json!({"status": "Success"})),
                 "expected response.uid=\"u\", got \"x\"",
             ),
-            (response("u", json!({"status": "Failed", "message": "no way"})), "no way"),
+            (
+                response("u", json!({"status": "Failed", "message": "no way"})),
+                "no way",
+            ),
             (
                 response("u", json!({"status": "Failed"})),
                 "response.result.status was 'Failed', not 'Success'",

@@ -106,7 +106,11 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
         max_replicas.invalid_as(errors, max_replicas.number(), "must be greater than 0");
     }
     if least.int().is_some_and(|n| max_replicas.number() < n) {
-        max_replicas.invalid_as(errors, max_replicas.number(), "must be greater than or equal to `minReplicas`");
+        max_replicas.invalid_as(
+            errors,
+            max_replicas.number(),
+            "must be greater than or equal to `minReplicas`",
+        );
     }
     scaled_object(&spec.get("scaleTargetRef"), errors);
     spec.get("metrics")

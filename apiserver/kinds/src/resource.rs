@@ -160,7 +160,9 @@ fn claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     let constraints = devices.get("constraints");
     if check_max_items(&constraints, MAX_ITEMS, errors) {
-        constraints.items().for_each(|one| constraint(&one, &request_names, errors));
+        constraints
+            .items()
+            .for_each(|one| constraint(&one, &request_names, errors));
     }
     let configs = devices.get("config");
     if check_max_items(&configs, MAX_ITEMS, errors) {

@@ -175,11 +175,11 @@ pub(super) async fn find_cluster(node: Arc<RaftNode>, bootstrap: BootstrapConfig
 enum MembershipStatus {
     Kept,
     /// Register this member's current details with the cluster at this address.
-    Tell(String),
+    RegisterAt(String),
     /// This member was removed.
     Lost,
     /// No authoritative response yet.
-    Unclear,
+    Unknown,
 }
 
 /// Whether the local membership lists `id` as a voter with its current name and address.
@@ -187,7 +187,7 @@ fn is_registered(id: u64, me: &RaftMember, own: &Membership) -> bool {
     own.get_node(&id) == Some(me) && is_voter_in_all_configs(own, id)
 }
 
-/// Determines the status of member `id`. `membership` is the membership in its local log.
+/// Determines the status of member `id`. `own` is the membership in its local log.
 fn membership_status(
     id: u64,
     me: &RaftMember,
@@ -205,7 +205,7 @@ fn membership_status(
     });
     // Prefer the leader's response, which is the most recent.
     let Some((address, reply)) = led.max_by_key(|(_, reply)| reply.leader == reply.node_id) else {
-        return MembershipStatus::Unclear;
+        return MembershipStatus::Unknown;
     };
     let listed = reply.members.iter().find(|member| member.node_id == id);
     let voted = own
@@ -215,13 +215,13 @@ fn membership_status(
     match listed {
         Some(listed) if reply.voters.contains(&id) => match *listed == member_to_pb(id, me) {
             true => MembershipStatus::Kept,
-            false => MembershipStatus::Tell(address.clone()),
+            false => MembershipStatus::RegisterAt(address.clone()),
         },
         // Removal is in progress. A leader that removes itself sees the end of it before the others do.
-        Some(_) if voted || own.get_node(&id).is_none() => MembershipStatus::Unclear,
+        Some(_) if voted || own.get_node(&id).is_none() => MembershipStatus::Unknown,
         None if voted || own.get_node(&id).is_none() => MembershipStatus::Lost,
         // If it was partitioned while joining, the others may not know about it.
-        _ => MembershipStatus::Tell(address.clone()),
+        _ => MembershipStatus::RegisterAt(address.clone()),
     }
 }
 
@@ -242,7 +242,7 @@ pub(super) async fn maintain_membership(node: Arc<RaftNode>, me: RaftMember) {
             let service = super::RaftPeerService { node: node.clone() };
             match service.add_voter(node.id, me.clone()).await {
                 Ok(()) => MembershipStatus::Kept,
-                Err(_) => MembershipStatus::Unclear,
+                Err(_) => MembershipStatus::Unknown,
             }
         } else {
             let others = own.nodes().filter(|(id, _)| **id != node.id);
@@ -256,8 +256,8 @@ pub(super) async fn maintain_membership(node: Arc<RaftNode>, me: RaftMember) {
             MembershipStatus::Kept => node.set_removed(false),
             MembershipStatus::Lost => node.set_removed(true),
             // A failure is retried in the next iteration.
-            MembershipStatus::Tell(through) => drop(request_add_member(&node, &me, &through).await),
-            MembershipStatus::Unclear => {}
+            MembershipStatus::RegisterAt(through) => drop(request_add_member(&node, &me, &through).await),
+            MembershipStatus::Unknown => {}
         }
         tokio::time::sleep(MAX_RETRY_INTERVAL).await;
     }
@@ -470,7 +470,7 @@ mod tests {
             membership(&[&[ME, 2, 3], &[2, 3]], &[]),
         );
         let (joining, learning) = (membership(&[&[2, 3], &[ME, 2, 3]], &[]), membership(&[&[2, 3]], &[ME]));
-        let tell = || MembershipStatus::Tell("m2".into());
+        let tell = || MembershipStatus::RegisterAt("m2".into());
         let without_vote = || {
             let (address, result) = cluster("m2", 2, &members);
             let ProbeResult::Cluster(mut reply) = result else {
@@ -483,12 +483,12 @@ mod tests {
             (&uniform, vec![cluster("m2", 2, &members)], MembershipStatus::Kept),
             (&uniform, vec![cluster("m2", 2, &moved)], tell()),
             // A learner is either joining or leaving.
-            (&uniform, vec![without_vote()], MembershipStatus::Unclear),
-            (&leaving, vec![without_vote()], MembershipStatus::Unclear),
+            (&uniform, vec![without_vote()], MembershipStatus::Unknown),
+            (&leaving, vec![without_vote()], MembershipStatus::Unknown),
             (
                 &membership(&[&[2, 3]], &[]),
                 vec![without_vote()],
-                MembershipStatus::Unclear,
+                MembershipStatus::Unknown,
             ),
             (&learning, vec![without_vote()], tell()),
             (&joining, vec![without_vote()], tell()),
@@ -504,7 +504,7 @@ mod tests {
             (
                 &leaving,
                 vec![unreachable_peer("m2"), cluster("m3", 0, &without)],
-                MembershipStatus::Unclear,
+                MembershipStatus::Unknown,
             ),
             // The others have not seen it yet, or it is not a voter yet.
             (&learning, vec![cluster("m2", 2, &without)], tell()),
@@ -513,7 +513,7 @@ mod tests {
             (
                 &leaving,
                 vec![cluster("m2", 8, &[(8, "m2")])],
-                MembershipStatus::Unclear,
+                MembershipStatus::Unknown,
             ),
         ] {
             assert_eq!(

@@ -60,8 +60,10 @@ pub(super) async fn transfer_leadership(node: &RaftNode) -> Result<(), &'static 
     let others = others.filter_map(|id| Some((id, membership.get_node(&id)?)));
     // A member that misses the announcement stays with the old leader for a while, so the successor needs another
     // member's vote instead.
-    join_all(others.map(|(id, member)| timeout(ANNOUNCE_TIMEOUT, announce_successor(node, id, member, &vote, &log_id))))
-        .await;
+    join_all(
+        others.map(|(id, member)| timeout(ANNOUNCE_TIMEOUT, announce_successor(node, id, member, &vote, &log_id))),
+    )
+    .await;
     let member = membership.get_node(&successor).ok_or("the successor has no address")?;
     let call = async {
         let mut client = node.peers.client(&member.address)?;

@@ -113,7 +113,7 @@ pub struct RaftConfig {
     /// History kept for watches and exact reads.
     pub window: HistoryWindow,
     /// Transports to the other members.
-    pub ways: PeerTransportFactory,
+    pub transports: PeerTransportFactory,
     /// The file system that holds `data_dir`.
     pub disk: Arc<dyn Disk>,
     /// Writes the revision into an object.
@@ -146,7 +146,7 @@ impl RaftConfig {
             keep_entries: 1000,
             segment_bytes: 8 << 20,
             window: HistoryWindow::default(),
-            ways: channel_transports(connect),
+            transports: channel_transports(connect),
             disk: Arc::new(LocalDisk),
             stamp,
             vault: Arc::new(PlaintextVault),
@@ -220,7 +220,7 @@ impl RaftStore {
         let thread = RaftThread::start(&*config.disk)?;
         let runtime = thread.runtime.clone();
         let factory = PeerNetworkFactory {
-            peers: PeerClients::new(config.ways.clone()),
+            peers: PeerClients::new(config.transports.clone()),
             node_id: id,
             snapshots: state_machine.snapshots.clone(),
         };

@@ -104,8 +104,8 @@ pub fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
 /// One transport per member, shared by replication, forwarding and reads.
 #[derive(Clone)]
 pub(super) struct PeerClients {
-    ways: PeerTransportFactory,
-    known: Arc<Mutex<HashMap<String, PeerTransport>>>,
+    factory: PeerTransportFactory,
+    transports: Arc<Mutex<HashMap<String, PeerTransport>>>,
     silent: Arc<Mutex<UnreachablePeers>>,
 }
 
@@ -136,8 +136,8 @@ impl fmt::Debug for PeerClients {
 impl PeerClients {
     pub(super) fn new(factory: PeerTransportFactory) -> Self {
         Self {
-            ways: factory,
-            known: Arc::default(),
+            factory,
+            transports: Arc::default(),
             silent: Arc::default(),
         }
     }
@@ -167,11 +167,11 @@ impl PeerClients {
     }
 
     pub(super) fn client(&self, address: &str) -> Result<RaftClient<PeerTransport>, tonic::Status> {
-        let mut transports = self.known.lock();
+        let mut transports = self.transports.lock();
         let transport = match transports.get(address) {
             Some(transport) => transport.clone(),
             None => {
-                let found = (self.ways)(address);
+                let found = (self.factory)(address);
                 let transport = found.map_err(|e| tonic::Status::unavailable(format!("channel to {address}: {e}")))?;
                 transports.insert(address.to_owned(), transport.clone());
                 transport

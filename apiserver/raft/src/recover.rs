@@ -60,7 +60,7 @@ pub(super) async fn pending_recovery<'a>(
     let others = membership.nodes().filter(|(id, _)| **id != opened.id);
     let mut addresses: BTreeSet<String> = others.map(|(_, member)| member.address.clone()).collect();
     addresses.extend(bootstrap.peer_addresses());
-    let peers = PeerClients::new(config.ways.clone());
+    let peers = PeerClients::new(config.transports.clone());
     let answers = join_all(addresses.iter().map(|address| probe(&peers, address))).await;
     let Some(why) = reason_to_skip_recovery(opened.id, &config.member, &membership, &answers) else {
         return Ok(Some(text));

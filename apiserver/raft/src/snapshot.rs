@@ -345,7 +345,7 @@ pub(super) struct SnapshotSender {
     file: BufReader<SequentialFile>,
     path: PathBuf,
     vault: Arc<dyn Vault>,
-    begun: bool,
+    is_past_header: bool,
     ended: bool,
 }
 
@@ -356,7 +356,7 @@ impl SnapshotSender {
             file: BufReader::with_capacity(BLOCK_BYTES, file),
             path,
             vault,
-            begun: false,
+            is_past_header: false,
             ended: false,
         })
     }
@@ -367,11 +367,11 @@ impl SnapshotSender {
             return Ok(None);
         }
         let mut out = Vec::new();
-        if !self.begun {
+        if !self.is_past_header {
             read_magic(&mut self.file, &self.path)?;
             out.extend(MAGIC);
             append_frame(&read_block(&mut self.file, &self.path)?, &mut out);
-            self.begun = true;
+            self.is_past_header = true;
             return Ok(Some(out));
         }
         let block = read_block(&mut self.file, &self.path)?;
@@ -394,7 +394,7 @@ pub(super) struct SnapshotReceiver {
     vault: Arc<dyn Vault>,
     waiting: BytesMut,
     /// Whether the magic and header, which pass through unchanged, have been received.
-    begun: bool,
+    is_past_header: bool,
 }
 
 impl SnapshotReceiver {
@@ -402,7 +402,7 @@ impl SnapshotReceiver {
         Self {
             vault,
             waiting: BytesMut::new(),
-            begun: false,
+            is_past_header: false,
         }
     }
 
@@ -411,7 +411,7 @@ impl SnapshotReceiver {
         self.waiting.extend_from_slice(bytes);
         let mut out = Vec::new();
         loop {
-            let before = if self.begun { 0 } else { MAGIC.len() };
+            let before = if self.is_past_header { 0 } else { MAGIC.len() };
             let Some(len) = self.waiting.get(before..before + 4) else {
                 return Ok(out);
             };
@@ -423,7 +423,7 @@ impl SnapshotReceiver {
                 return Ok(out);
             }
             let frame = self.waiting.split_to(before + 8 + len).freeze();
-            if self.begun {
+            if self.is_past_header {
                 let block = frame.slice(8..);
                 if crc32c::crc32c(&block).to_le_bytes() != frame[4..8] {
                     return Err(SnapshotEntryError::Malformed);
@@ -431,7 +431,7 @@ impl SnapshotReceiver {
                 append_frame(&reencrypt_block(block, &PlaintextVault, &*self.vault)?, &mut out);
             } else {
                 out.extend_from_slice(&frame);
-                self.begun = true;
+                self.is_past_header = true;
             }
         }
     }

@@ -202,7 +202,7 @@ pub struct AdmissionReservation {
     pub extra: TxnExtras,
     /// Locks held until the transaction ends, because concurrent writes on this server would conflict on the same
     /// condition.
-    pub turns: Vec<OwnedMutexGuard<()>>,
+    pub locks: Vec<OwnedMutexGuard<()>>,
 }
 
 /// Admission hooks of a write: before validation (mutate), after it (validate) and in its transaction (reserve).

@@ -22,7 +22,7 @@ pub(super) struct ConversionCache(Mutex<ConversionCacheState>);
 
 #[derive(Default)]
 struct ConversionCacheState {
-    made: Vec<(ConversionRequest, Value)>,
+    converted: Vec<(ConversionRequest, Value)>,
     wanted: Vec<ConversionRequest>,
 }
 
@@ -37,10 +37,10 @@ impl ConversionCache {
     pub(crate) fn get(&self, object: &Value, api_version: &str) -> Option<Value> {
         let mut table = self.0.lock();
         let is = |wanted: &ConversionRequest| wanted.1 == api_version && wanted.0 == *object;
-        if let Some((_, converted)) = table.made.iter().find(|(wanted, _)| is(wanted)) {
+        if let Some((_, converted)) = table.converted.iter().find(|(wanted, _)| is(wanted)) {
             return Some(converted.clone());
         }
-        if table.made.len() + table.wanted.len() < MAX_CONVERSIONS && !table.wanted.iter().any(is) {
+        if table.converted.len() + table.wanted.len() < MAX_CONVERSIONS && !table.wanted.iter().any(is) {
             table.wanted.push((object.clone(), api_version.to_owned()));
         }
         None
@@ -75,7 +75,7 @@ impl ConversionCache {
             let converted = webhooks.convert(custom, version, vec![object.clone()]).await?;
             let converted = converted.into_iter().next();
             let converted = converted.ok_or_else(|| Error::internal("conversion lost an object"))?;
-            self.0.lock().made.push(((object, api_version), converted));
+            self.0.lock().converted.push(((object, api_version), converted));
         }
         Ok(true)
     }

@@ -32,7 +32,7 @@ struct CachedCrd {
     entry: Arc<StoreEntry>,
     /// Its [`summary`].
     value: Value,
-    made: Option<ParsedCrd>,
+    parsed: Option<ParsedCrd>,
 }
 
 /// A parsed CRD and its served kinds.
@@ -44,7 +44,7 @@ struct ParsedCrd {
 pub(crate) struct CrdController {
     registry: Arc<Registry>,
     kind: Arc<ServedResource>,
-    known: BTreeMap<String, CachedCrd>,
+    crds: BTreeMap<String, CachedCrd>,
     /// Running cleanup tasks, by CRD key.
     cleaning: HashMap<String, tokio::task::JoinHandle<()>>,
 }
@@ -61,7 +61,7 @@ pub async fn start(registry: Arc<Registry>, shutdown: Shutdown) -> Result<(), Er
     let feed = CrdController {
         registry,
         kind: kind.clone(),
-        known: BTreeMap::new(),
+        crds: BTreeMap::new(),
         cleaning: HashMap::new(),
     };
     let following = StoreReflector::new(store, &[&kind.prefix], feed)
@@ -79,7 +79,7 @@ impl StoreConsumer for CrdController {
     }
 
     async fn replace(&mut self, lists: Vec<ListResult>) {
-        let mut gone = std::mem::take(&mut self.known);
+        let mut gone = std::mem::take(&mut self.crds);
         for entry in lists.into_iter().flat_map(|list| list.entries) {
             let before = gone.remove(&*entry.key);
             self.upsert(entry, before);
@@ -92,15 +92,13 @@ impl StoreConsumer for CrdController {
         let mut gone = Vec::new();
         for event in events {
             let key = event.change.key().to_string();
-            let before = self.known.remove(&key);
+            let before = self.crds.remove(&key);
             match &event.change {
                 // The result of this server's own write is at least as new as the event.
                 EntryChange::Put { entry, .. }
-                    if before
-                        .as_ref()
-                        .is_some_and(|crd| crd.entry.revision >= entry.revision) =>
+                    if before.as_ref().is_some_and(|crd| crd.entry.revision >= entry.revision) =>
                 {
-                    self.known.extend(before.map(|before| (key, before)));
+                    self.crds.extend(before.map(|before| (key, before)));
                 }
                 EntryChange::Put { entry, .. } => self.upsert(entry.clone(), before),
                 EntryChange::Delete { .. } => gone.extend(before),
@@ -121,7 +119,7 @@ impl CrdController {
             }
         };
         let value = summary(whole.clone());
-        let before = before.and_then(|before| Some((before.value, before.made?)));
+        let before = before.and_then(|before| Some((before.value, before.parsed?)));
         let (served, retired) = match before {
             Some((old, served)) if serves_same_kinds(&old, &value) => {
                 if condition(&old, "Terminating") == condition(&value, "Terminating") {
@@ -137,7 +135,14 @@ impl CrdController {
             ),
         };
         let key = entry.key.to_string();
-        self.known.insert(key, CachedCrd { entry, value, made: served });
+        self.crds.insert(
+            key,
+            CachedCrd {
+                entry,
+                value,
+                parsed: served,
+            },
+        );
         if let Some(retired) = retired {
             // Retire the old kinds only after the new ones are in the catalog.
             self.update_catalog(Vec::new());
@@ -147,19 +152,19 @@ impl CrdController {
 
     /// Publishes the kinds to the catalog and ends the watches of deleted CRDs.
     fn update_catalog(&self, gone: Vec<CachedCrd>) {
-        let kinds = self.known.values().filter_map(|crd| crd.made.as_ref());
+        let kinds = self.crds.values().filter_map(|crd| crd.parsed.as_ref());
         let kinds = kinds.flat_map(|served| served.kinds.iter().cloned()).collect();
         self.registry.catalog().replace(CustomKindTable::new(kinds));
-        for served in gone.into_iter().filter_map(|crd| crd.made) {
+        for served in gone.into_iter().filter_map(|crd| crd.parsed) {
             served.definition.retired.cancel();
         }
     }
 
     /// Reconciles every CRD's status and starts the cleanup of terminating ones.
     async fn reconcile_status(&mut self) {
-        let keys: Vec<String> = self.known.keys().cloned().collect();
+        let keys: Vec<String> = self.crds.keys().cloned().collect();
         for key in keys {
-            let Some(crd) = self.known.get(&key) else { continue };
+            let Some(crd) = self.crds.get(&key) else { continue };
             if meta::is_deleting(&crd.value) {
                 self.start_cleanup(&key);
                 continue;
@@ -169,7 +174,7 @@ impl CrdController {
             }
             let group = crd.value.at("/spec/group");
             let others: Vec<&CachedCrd> = self
-                .known
+                .crds
                 .iter()
                 .filter(|(other, crd)| **other != key && crd.value.at("/spec/group") == group)
                 .map(|(_, crd)| crd)
@@ -204,11 +209,11 @@ impl CrdController {
             }
         };
         let summary = summary(settled.clone());
-        if let Some(crd) = self.known.get_mut(key) {
+        if let Some(crd) = self.crds.get_mut(key) {
             let same = serves_same_kinds(&crd.value, &summary);
             let before = match same {
                 true => None,
-                false => std::mem::replace(&mut crd.made, parse_crd(&settled, CancellationToken::new())),
+                false => std::mem::replace(&mut crd.parsed, parse_crd(&settled, CancellationToken::new())),
             };
             self.update_catalog(Vec::new());
             if let Some(before) = before {
@@ -225,12 +230,11 @@ impl CrdController {
         };
         match self.registry.store().transact(txn).await {
             Ok(TxnOutcome::Committed { entries, .. }) => {
-                let (Some(Some(entry)), Some(crd)) = (entries.into_iter().next(), self.known.get_mut(key)) else {
+                let (Some(Some(entry)), Some(crd)) = (entries.into_iter().next(), self.crds.get_mut(key)) else {
                     return;
                 };
                 crd.value = summary;
-                meta::metadata_mut(&mut crd.value)
-                    .insert("resourceVersion".into(), entry.revision.to_string().into());
+                meta::metadata_mut(&mut crd.value).insert("resourceVersion".into(), entry.revision.to_string().into());
                 crd.entry = entry;
             }
             // Another server won or the CRD changed; an event will follow.
@@ -242,7 +246,7 @@ impl CrdController {
     /// Spawns a task that deletes the CRD's objects.
     fn start_cleanup(&mut self, key: &str) {
         self.cleaning.retain(|_, task| !task.is_finished());
-        let Some(crd) = self.known.get(key) else { return };
+        let Some(crd) = self.crds.get(key) else { return };
         let ours = meta::finalizers(&crd.value).contains(&status::CLEANUP);
         if !ours || self.cleaning.contains_key(key) {
             return;

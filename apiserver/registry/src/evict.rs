@@ -238,7 +238,9 @@ fn exhausted_message(budget: &Value) -> String {
     );
     let disruption_allowed = condition(budget, "DisruptionAllowed")
         .filter(|disruption_allowed| disruption_allowed["status"] == "False")
-        .map(|disruption_allowed| ["reason", "message"].map(|field| disruption_allowed[field].as_str().unwrap_or_default()))
+        .map(|disruption_allowed| {
+            ["reason", "message"].map(|field| disruption_allowed[field].as_str().unwrap_or_default())
+        })
         .filter(|[_, message]| !message.is_empty());
     match disruption_allowed {
         // The counts are meaningless in this case.

@@ -6,14 +6,14 @@ use api::codec::wire::{put_varint, varint};
 /// Which fields of a message to skip, by field number.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SkipRule {
-    These(&'static [u32]),
+    Fields(&'static [u32]),
     AllBut(&'static [u32]),
 }
 
 impl SkipRule {
     fn skips(self, tag: u32) -> bool {
         match self {
-            Self::These(tags) => tags.contains(&tag),
+            Self::Fields(tags) => tags.contains(&tag),
             Self::AllBut(tags) => !tags.contains(&tag),
         }
     }
@@ -145,7 +145,7 @@ fn payload(mut raw: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    const RULES: &[(u32, SkipRule)] = &[(1, SkipRule::These(&[3])), (2, SkipRule::AllBut(&[2]))];
+    const RULES: &[(u32, SkipRule)] = &[(1, SkipRule::Fields(&[3])), (2, SkipRule::AllBut(&[2]))];
 
     fn message(fields: &[(u32, &[u8])]) -> Vec<u8> {
         let mut message = Vec::new();

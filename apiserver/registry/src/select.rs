@@ -107,7 +107,7 @@ impl SelectionPredicate {
     pub(crate) fn topic(&self) -> Option<WatchTopic<'_>> {
         let name = self.node.as_deref()?;
         Some(WatchTopic {
-            of: wire::node_of,
+            topic_of: wire::node_of,
             name,
         })
     }

@@ -180,7 +180,7 @@ fn data_under_the_generated_key_is_rewritten_once_another_key_replaces_it() {
 #[derive(Clone, Default)]
 struct FakeKmsPlugin {
     second: Arc<AtomicBool>,
-    ill: Arc<AtomicBool>,
+    is_unhealthy: Arc<AtomicBool>,
     decryptions: Arc<AtomicU64>,
 }
 
@@ -205,7 +205,11 @@ impl proto::kms::key_management_service_server::KeyManagementService for FakeKms
         &self,
         _: tonic::Request<proto::kms::StatusRequest>,
     ) -> Result<tonic::Response<proto::kms::StatusResponse>, tonic::Status> {
-        let healthz = if self.ill.load(Ordering::Relaxed) { "ill" } else { "ok" };
+        let healthz = if self.is_unhealthy.load(Ordering::Relaxed) {
+            "ill"
+        } else {
+            "ok"
+        };
         Ok(tonic::Response::new(proto::kms::StatusResponse {
             version: "v2".into(),
             healthz: healthz.into(),
@@ -289,7 +293,7 @@ async fn kms_plugin_wraps_data_keys_and_rotates() {
             "the old one is still good"
         );
 
-        plugin.ill.store(true, Ordering::Relaxed);
+        plugin.is_unhealthy.store(true, Ordering::Relaxed);
         assert_eq!(
             keys.check(&source.config).unwrap_err(),
             "unexpected healthz status: ill"

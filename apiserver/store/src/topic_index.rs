@@ -12,7 +12,7 @@ type Entries = BTreeMap<Arc<str>, Arc<StoreEntry>>;
 pub(super) struct TopicIndex {
     /// The key prefix of the kind.
     pub(super) kind: Box<str>,
-    of: fn(&[u8]) -> &str,
+    topic_of: fn(&[u8]) -> &str,
     topics: HashMap<Box<str>, Entries>,
 }
 
@@ -20,7 +20,7 @@ impl TopicIndex {
     pub(super) fn new(kind: &str, of: fn(&[u8]) -> &str) -> Self {
         Self {
             kind: kind.into(),
-            of,
+            topic_of: of,
             topics: HashMap::new(),
         }
     }
@@ -29,7 +29,7 @@ impl TopicIndex {
     pub(super) fn update(&mut self, previous: Option<&Arc<StoreEntry>>, current: Option<&Arc<StoreEntry>>) {
         let is_indexed = |entry: &&Arc<StoreEntry>| entry.key.starts_with(&*self.kind);
         if let Some(entry) = previous.filter(is_indexed)
-            && let topic = (self.of)(&entry.value)
+            && let topic = (self.topic_of)(&entry.value)
             && let Some(entries) = self.topics.get_mut(topic)
         {
             entries.remove(&entry.key);
@@ -38,7 +38,7 @@ impl TopicIndex {
             }
         }
         if let Some(entry) = current.filter(is_indexed) {
-            let entries = self.topics.entry((self.of)(&entry.value).into()).or_default();
+            let entries = self.topics.entry((self.topic_of)(&entry.value).into()).or_default();
             entries.insert(entry.key.clone(), entry.clone());
         }
     }
@@ -57,7 +57,7 @@ mod tests {
 
     fn topic(name: &str) -> WatchTopic<'_> {
         WatchTopic {
-            of: |value| std::str::from_utf8(value).unwrap(),
+            topic_of: |value| std::str::from_utf8(value).unwrap(),
             name,
         }
     }

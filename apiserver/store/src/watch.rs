@@ -33,28 +33,28 @@ fn group(prefix: &str) -> &str {
 #[derive(Clone, Copy, Debug)]
 pub struct WatchTopic<'a> {
     /// Computes an object's topic from its stored form.
-    pub of: fn(&[u8]) -> &str,
+    pub topic_of: fn(&[u8]) -> &str,
     /// The topic to watch.
     pub name: &'a str,
 }
 
 impl WatchTopic<'_> {
     pub(super) fn contains(self, entry: &StoreEntry) -> bool {
-        (self.of)(&entry.value) == self.name
+        (self.topic_of)(&entry.value) == self.name
     }
 }
 
 /// The topic channels of one group.
 #[derive(Debug)]
 struct TopicChannels {
-    of: fn(&[u8]) -> &str,
+    topic_of: fn(&[u8]) -> &str,
     channels: HashMap<Box<str>, Arc<WatchChannel>>,
 }
 
 impl TopicChannels {
     /// The channels of the object's previous and current topic.
     fn affected_by<'a>(&'a self, change: &'a EntryChange) -> impl Iterator<Item = &'a Arc<WatchChannel>> {
-        let topic = |entry: &'a Arc<StoreEntry>| (self.of)(&entry.value);
+        let topic = |entry: &'a Arc<StoreEntry>| (self.topic_of)(&entry.value);
         let (before, now) = (change.previous().map(topic), change.current().map(topic));
         let moved = now.filter(|now| before != Some(now));
         let names = before.into_iter().chain(moved);
@@ -101,9 +101,9 @@ impl WatchHub {
         let group = group(prefix).into();
         let channel = match topic {
             None => self.channels.entry(group).or_default(),
-            Some(WatchTopic { of, name }) => {
+            Some(WatchTopic { topic_of: of, name }) => {
                 let topics = self.topics.entry(group).or_insert_with(|| TopicChannels {
-                    of,
+                    topic_of: of,
                     channels: HashMap::new(),
                 });
                 topics.channels.entry(name.into()).or_default()
@@ -408,7 +408,7 @@ mod tests {
     fn topic_gets_objects_entering_leaving_and_staying() {
         let machine = StoreStateMachine::new(HistoryWindow::default(), |value, _| value.to_vec());
         let topic = |name| WatchTopic {
-            of: |value| std::str::from_utf8(value).unwrap_or_default(),
+            topic_of: |value| std::str::from_utf8(value).unwrap_or_default(),
             name,
         };
         let write = |key: &str, value: &str| {
@@ -449,7 +449,11 @@ mod tests {
             ("none", [1, 0, 1]),
         ] {
             write("core/pods/a/p", value);
-            assert_eq!([received("whole"), received("one"), received("two")], expected, "{value}");
+            assert_eq!(
+                [received("whole"), received("one"), received("two")],
+                expected,
+                "{value}"
+            );
         }
         write("core/nodes//one", "one");
         assert_eq!([received("whole"), received("one"), received("two")], [0, 0, 0]);

@@ -151,7 +151,10 @@ async fn last_cluster_ips_are_allocated_once() {
         assert!(Instant::now() < timeout, "the address does not come back");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let taken = service("taken", json!({"ports": ports, "clusterIP": created["spec"]["clusterIP"]}));
+    let taken = service(
+        "taken",
+        json!({"ports": ports, "clusterIP": created["spec"]["clusterIP"]}),
+    );
     let (code, refused) = admin.create(path, taken).await;
     let ip = created["spec"]["clusterIP"].as_str().unwrap();
     let want = format!(

@@ -122,7 +122,10 @@ async fn extension_server_serves_a_group() {
         (StatusCode::BAD_GATEWAY, None)
     );
     assert!(
-        response["groups"].as_array().unwrap().contains(&json!("system:masters")),
+        response["groups"]
+            .as_array()
+            .unwrap()
+            .contains(&json!("system:masters")),
         "{response}"
     );
     let as_other = [

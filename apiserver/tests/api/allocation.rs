@@ -136,7 +136,10 @@ async fn servers_never_allocate_duplicates() {
     for (code, created) in &answers {
         assert_eq!(*code, StatusCode::CREATED, "{created}");
         assert!(ips.insert(created["spec"]["clusterIP"].to_string()), "{created}");
-        assert!(ports.insert(created["spec"]["ports"][0]["nodePort"].to_string()), "{created}");
+        assert!(
+            ports.insert(created["spec"]["ports"][0]["nodePort"].to_string()),
+            "{created}"
+        );
     }
     let (_, full) = clients[1].create(SERVICES, service("more", json!({}))).await;
     assert!(full["message"].as_str().unwrap().ends_with("range is full"), "{full}");

@@ -179,7 +179,11 @@ async fn immutable_fields_cannot_change() {
         }
         let (code, status) = http.write(Method::PUT, &path, JSON, object.to_string()).await;
         let expected_message = status["message"].as_str().unwrap_or("");
-        assert_eq!((code, expected_message.split('\n').next().unwrap_or("")), (422, message), "{path}");
+        assert_eq!(
+            (code, expected_message.split('\n').next().unwrap_or("")),
+            (422, message),
+            "{path}"
+        );
     }
 }
 

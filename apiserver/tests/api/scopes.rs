@@ -152,7 +152,12 @@ async fn subresource_access_does_not_grant_the_rest() {
     let scale_patch = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": "web", "labels": {"x": "y"}}, "spec": {"replicas": 2}});
     let path = format!("{scale}?fieldManager=rest&force=true");
     let (code, response) = bob
-        .call(Method::PATCH, &path, "application/apply-patch+yaml", scale_patch.clone())
+        .call(
+            Method::PATCH,
+            &path,
+            "application/apply-patch+yaml",
+            scale_patch.clone(),
+        )
         .await;
     assert_eq!(
         (code.as_u16(), &response["spec"]["replicas"]),

@@ -307,7 +307,9 @@ impl CoverageRun {
                     && request["operation"] == expected.operation
                     && request["name"].as_str().unwrap_or("") == expected.name
             };
-            let of_path = received.iter().filter(|(received, _)| received.split('?').next() == Some(path));
+            let of_path = received
+                .iter()
+                .filter(|(received, _)| received.split('?').next() == Some(path));
             let found = of_path.map(|(_, request)| request).find(|request| matches(request));
             let Some(request) = found else {
                 if !exempt {

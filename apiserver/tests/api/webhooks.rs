@@ -19,7 +19,7 @@ pub const VALIDATING: &str = "/apis/admissionregistration.k8s.io/v1/validatingwe
 /// A webhook server that responds with a function of path and request, and records the requests.
 pub struct FakeWebhookServer {
     server: TestTlsServer,
-    asked: Arc<Mutex<Vec<(String, Value)>>>,
+    received: Arc<Mutex<Vec<(String, Value)>>>,
 }
 
 impl FakeWebhookServer {
@@ -40,7 +40,7 @@ impl FakeWebhookServer {
             (StatusCode::OK, Vec::new(), body.to_string().into())
         })
         .await;
-        Self { server, asked: received }
+        Self { server, received }
     }
 
     /// A webhook at this path, for writes of these resources of the core group in namespaces without the label `skip`.
@@ -58,7 +58,7 @@ impl FakeWebhookServer {
     }
 
     pub fn take(&self) -> Vec<(String, Value)> {
-        std::mem::take(&mut *self.asked.lock().unwrap())
+        std::mem::take(&mut *self.received.lock().unwrap())
     }
 }
 

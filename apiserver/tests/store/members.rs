@@ -176,7 +176,7 @@ impl RaftTestCluster {
             },
             founders,
             peers,
-            ways: raft::channel_transports(self.channels(id)),
+            transports: raft::channel_transports(self.channels(id)),
             // Short enough for fast tests, long enough for a busy host.
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(600), Duration::from_millis(1200)),

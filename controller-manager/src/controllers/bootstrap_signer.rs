@@ -59,7 +59,10 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let handler_queue = queue.clone();
     setup.informers.cluster_info.on_event(move |_| handler_queue.add(key()));
     let handler_queue = queue.clone();
-    setup.informers.bootstrap_tokens.on_event(move |_| handler_queue.add(key()));
+    setup
+        .informers
+        .bootstrap_tokens
+        .on_event(move |_| handler_queue.add(key()));
     let client = setup.client.clone();
     setup.run("bootstrap_signer_queue", queue, 1, move |caches| {
         let infos = caches.cluster_info;

@@ -286,7 +286,9 @@ fn max_surge(spec: &DaemonSetSpec, nodes: i32) -> i32 {
     let strategy = spec.update_strategy.as_ref();
     let rolling = strategy.filter(|strategy| strategy.type_.as_deref() != Some("OnDelete"));
     let surge_limit = rolling.and_then(|strategy| strategy.rolling_update.as_ref()?.max_surge.as_ref());
-    surge_limit.and_then(|surge_limit| scaled(surge_limit, nodes, Rounding::Up)).unwrap_or(0)
+    surge_limit
+        .and_then(|surge_limit| scaled(surge_limit, nodes, Rounding::Up))
+        .unwrap_or(0)
 }
 
 /// A node's oldest up-to-date pod and oldest outdated pod.
@@ -376,7 +378,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let handler_queue = queue.clone();
     setup.informers.daemon_sets.on_event(move |event| {
         let set = event.object();
-        let desired_state = |set: &DaemonSet| (set.metadata.generation, set.labels().clone(), set.annotations().clone());
+        let desired_state =
+            |set: &DaemonSet| (set.metadata.generation, set.labels().clone(), set.annotations().clone());
         // Ignore status-only updates.
         if !matches!(event, Event::Updated { old, new } if desired_state(old) == desired_state(new)) {
             handler_queue.add_urgent(set.key());

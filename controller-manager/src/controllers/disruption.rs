@@ -35,10 +35,10 @@ pub(crate) type ExpectedPodCount = Result<i32, String>;
 pub(crate) enum BudgetChange {
     Status(Box<PodDisruptionBudget>),
     /// Requeue when an eviction's deletion times out.
-    LookAgain(Duration),
+    RequeueAfter(Duration),
 }
 
-/// Computes the budget's status. `expected_pod_count` is called only for relative budgets.
+/// Computes the budget's status. `wanted` is called only for relative budgets.
 pub(crate) fn plan(
     budget: &PodDisruptionBudget,
     pods: &[Arc<CachedPod>],
@@ -93,7 +93,10 @@ pub(crate) fn plan(
         ..budget.clone()
     };
     let changed = (!semantic::equal(budget, &after)).then(|| BudgetChange::Status(Box::new(after)));
-    changed.into_iter().chain(wait.map(BudgetChange::LookAgain)).collect()
+    changed
+        .into_iter()
+        .chain(wait.map(BudgetChange::RequeueAfter))
+        .collect()
 }
 
 /// The expected number of pods, and how many must be healthy.
@@ -270,7 +273,7 @@ impl DisruptionController {
                     let api = self.client.api::<PodDisruptionBudget>();
                     api.update_status(&written).await.map_err(Error::client(operation))?;
                 }
-                BudgetChange::LookAgain(after) => action = Action::RequeueAfter(after),
+                BudgetChange::RequeueAfter(after) => action = Action::RequeueAfter(after),
             }
         }
         Ok(action)
@@ -477,7 +480,7 @@ mod tests {
             "ready-0 was evicted, leaving leaves"
         );
         assert_eq!(status(&changes).disrupted_pods.as_ref().unwrap().len(), 1);
-        assert_eq!(changes[1], BudgetChange::LookAgain(Duration::from_secs(60)));
+        assert_eq!(changes[1], BudgetChange::RequeueAfter(Duration::from_secs(60)));
     }
 
     #[test]

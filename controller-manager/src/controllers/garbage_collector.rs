@@ -482,7 +482,8 @@ impl GarbageCollector {
 
     async fn owner_state(&self, owner: &OwnerReference, namespace: &str) -> Result<OwnerState, Error> {
         let resolved = owner_id(&self.kinds, owner, namespace);
-        let resolved = resolved.and_then(|(namespaced, object_id)| Some((namespaced, self.kind(&object_id)?, object_id)));
+        let resolved =
+            resolved.and_then(|(namespaced, object_id)| Some((namespaced, self.kind(&object_id)?, object_id)));
         let Some((namespaced, kind, object_id)) = resolved else {
             return Ok(match self.kinds.absent.lock().was_deleted(&owner.uid) {
                 true => OwnerState::Absent,
@@ -548,7 +549,9 @@ impl GarbageCollector {
                 };
                 tracing::debug!(object = %object_id, ?policy, "collecting");
                 ignore_not_found(
-                    kind.dynamic.delete(&object_id.key.namespace, &object_id.key.name, &how).await,
+                    kind.dynamic
+                        .delete(&object_id.key.namespace, &object_id.key.name, &how)
+                        .await,
                     "collect",
                     object_id,
                 )
@@ -587,10 +590,13 @@ impl GarbageCollector {
                     .collect();
                 let patch =
                     Patch::Merge(json!({"metadata": {"resourceVersion": meta.resource_version, "finalizers": rest}}));
-                let patched = kind.dynamic.patch(&object_id.key.namespace, &object_id.key.name, &patch).await;
+                let patched = kind
+                    .dynamic
+                    .patch(&object_id.key.namespace, &object_id.key.name, &patch)
+                    .await;
                 ignore_not_found(patched.map(drop), "remove a finalizer of", object_id)
             }
-            OwnerChange::Visit(dependent) => {
+            OwnerChange::Enqueue(dependent) => {
                 self.queue.add(dependent);
                 Ok(())
             }

@@ -53,7 +53,7 @@ pub(crate) enum OwnerChange<I> {
     Release(I),
     RemoveFinalizer(&'static str),
     /// Enqueue a dependent.
-    Visit(I),
+    Enqueue(I),
 }
 
 /// Whether the object is in foreground deletion.
@@ -119,12 +119,12 @@ fn plan_finalization<I: Clone>(meta: &ObjectMeta, dependents: &[Dependent<I>]) -
     if dependents.iter().any(|dependent| dependent.blocks) {
         return dependents
             .iter()
-            .map(|dependent| OwnerChange::Visit(dependent.id.clone()))
+            .map(|dependent| OwnerChange::Enqueue(dependent.id.clone()))
             .collect();
     }
     let visits = dependents
         .iter()
-        .map(|dependent| OwnerChange::Visit(dependent.id.clone()));
+        .map(|dependent| OwnerChange::Enqueue(dependent.id.clone()));
     visits.chain([OwnerChange::RemoveFinalizer(FOREGROUND)]).collect()
 }
 
@@ -211,9 +211,12 @@ mod tests {
     fn foreground_deletion_waits_for_blocking_dependents() {
         let object = object(true, &[FOREGROUND]);
         let blocked = plan(&object, &[], &[dependent(1, true, false), dependent(2, false, false)]);
-        assert_eq!(blocked, [OwnerChange::Visit(1), OwnerChange::Visit(2)]);
+        assert_eq!(blocked, [OwnerChange::Enqueue(1), OwnerChange::Enqueue(2)]);
         let free = plan(&object, &[], &[dependent(2, false, false)]);
-        assert_eq!(free, [OwnerChange::Visit(2), OwnerChange::RemoveFinalizer(FOREGROUND)]);
+        assert_eq!(
+            free,
+            [OwnerChange::Enqueue(2), OwnerChange::RemoveFinalizer(FOREGROUND)]
+        );
     }
 
     #[test]

@@ -249,9 +249,11 @@ type LeaseObservations = BTreeMap<String, Instant>;
 
 /// The live gateways, based on their Leases.
 fn live_gateways(leases: &[Arc<Lease>], observations: &LeaseObservations, now: Instant) -> BTreeSet<GatewayEndpoint> {
-    let alive = leases
-        .iter()
-        .filter(|lease| observations.get(lease.name()).is_none_or(|at| now - *at < LEASE_TIMEOUT));
+    let alive = leases.iter().filter(|lease| {
+        observations
+            .get(lease.name())
+            .is_none_or(|at| now - *at < LEASE_TIMEOUT)
+    });
     let alive = alive.filter_map(|lease| Some((lease.name(), lease.spec.as_ref()?.holder_identity.as_deref()?)));
     alive
         .flat_map(|(name, addresses)| {
@@ -269,14 +271,14 @@ fn live_gateways(leases: &[Arc<Lease>], observations: &LeaseObservations, now: I
 
 /// The inputs for address assignment.
 struct GatewayState {
-    entrances: IngressCaches,
+    routing: IngressCaches,
     leases: Cache<Lease>,
-    heard: Arc<Mutex<LeaseObservations>>,
+    observations: Arc<Mutex<LeaseObservations>>,
 }
 
 impl GatewayState {
     async fn synced(&self) {
-        self.entrances.synced().await;
+        self.routing.synced().await;
         self.leases.synced().await;
     }
 
@@ -288,19 +290,19 @@ impl GatewayState {
         before: Option<&Service>,
     ) -> Option<DesiredGatewayService> {
         let gateway = self
-            .entrances
+            .routing
             .gateways
             .get(key)
             .filter(|gateway| gateway.metadata.deletion_timestamp.is_none())?;
         let spec = &gateway.spec;
         let class = self
-            .entrances
+            .routing
             .classes
             .get(&ObjectKey::new("", spec.gateway_class_name.clone()))?;
         if class.spec.controller_name != CONTROLLER || !(has_pool || needs_node_port_service(&gateway, before)) {
             return None;
         }
-        let sets = self.entrances.sets.list();
+        let sets = self.routing.sets.list();
         let sets = sets.iter().filter(|set| parent(set) == *key && is_accepted(set));
         let more = sets.flat_map(|set| &set.spec.listeners);
         let ports = spec.listeners.iter().chain(more).filter(|listener| listener.port > 0);
@@ -334,7 +336,7 @@ impl GatewayState {
     /// Whether a Service is unwanted only because an object is missing from a cache. That proves nothing, a class may
     /// return shortly, and deleting would lose the address. The garbage collector handles deleted Gateways.
     fn may_still_be_needed(&self, gateway: &ObjectKey, service: &Service) -> bool {
-        let caches = &self.entrances;
+        let caches = &self.routing;
         if gateway.name.is_empty() {
             let classes = caches.ingress_classes.list();
             return caches
@@ -364,8 +366,8 @@ impl GatewayState {
                 ports.extend(nginx::streams::parse(key, value, is_udp).map(|entry| (entry.port, is_udp)));
             }
         }
-        let classes = self.entrances.ingress_classes.list();
-        let mut all = self.entrances.ingresses.list().into_iter();
+        let classes = self.routing.ingress_classes.list();
+        let mut all = self.routing.ingresses.list().into_iter();
         (ports.len() > INGRESS_PORTS.len() || all.any(|ingress| is_served(&ingress, &classes))).then(|| {
             DesiredGatewayService {
                 ports,
@@ -386,7 +388,7 @@ fn all_keys(entrances: &IngressCaches) -> Vec<ObjectKey> {
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("gateway-addresses");
     let client = setup.client.clone();
-    let entrances = setup.entrances.caches();
+    let entrances = setup.routing.caches();
     let [by_class, by_lease, by_pool] = [(); 3].map(|()| {
         let queue = queue.clone();
         let entrances = entrances.clone();
@@ -398,7 +400,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     });
     let by_gateway = queue.clone();
     let by_set = queue.clone();
-    let following = &mut setup.entrances;
+    let following = &mut setup.routing;
     following.ingresses.on_event(move |_| by_ingress());
     following.ingress_classes.on_event(move |_| by_ingress_class());
     following.gateways.on_event(move |event| {
@@ -436,9 +438,9 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     })
     .start(&setup.shutdown);
     let own = GatewayState {
-        entrances,
+        routing: entrances,
         leases,
-        heard: observations,
+        observations,
     };
     setup.informers.load_balancing.on_event(move |_| by_pool());
     setup.informers.tcp_services.on_event(move |_| by_tcp());
@@ -529,7 +531,7 @@ impl GatewayAddressController {
                 .map_err(Error::client(format!("update Service {key}")))?,
         };
         let slices = self.client.api::<EndpointSlice>();
-        let nodes = live_gateways(&self.own.leases.list(), &self.own.heard.lock(), Instant::now());
+        let nodes = live_gateways(&self.own.leases.list(), &self.own.observations.lock(), Instant::now());
         let name = format!("{}-nodes", key.name);
         let before = self
             .caches

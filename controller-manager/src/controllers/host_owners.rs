@@ -70,7 +70,7 @@ struct RouteSpec {
 /// The caches used to determine ownership.
 pub(crate) struct OwnershipCaches {
     /// Ingresses, Gateways and ListenerSets.
-    pub known: IngressCaches,
+    pub routing: IngressCaches,
     routes: [Cache<CustomObject<RouteSpec>>; 3],
     policy: Cache<ConfigMap>,
     ledger: Cache<ConfigMap>,
@@ -109,7 +109,7 @@ pub(crate) fn watch(
         }
     });
     OwnershipCaches {
-        known: setup.entrances.caches(),
+        routing: setup.entrances.caches(),
         routes,
         policy,
         ledger,
@@ -131,7 +131,7 @@ pub(crate) struct OwnershipSnapshot {
 impl OwnershipSnapshot {
     /// Reads the caches once they have synced, since a missing claim would release its host.
     pub(crate) async fn take(sources: &OwnershipCaches) -> Self {
-        let caches = &sources.known;
+        let caches = &sources.routing;
         tokio::join!(caches.synced(), sources.policy.synced(), sources.ledger.synced());
         sources.namespaces.synced().await;
         for routes in &sources.routes {
@@ -208,7 +208,7 @@ fn gateway_claims(sources: &OwnershipCaches) -> Vec<HostClaim> {
             parents: parents.collect(),
         }
     }
-    let caches = &sources.known;
+    let caches = &sources.routing;
     let classes = caches.classes.list();
     let classes = classes.iter().filter(|class| class.spec.controller_name == CONTROLLER);
     let classes: BTreeSet<&str> = classes.filter_map(|class| class.metadata.name.as_deref()).collect();

@@ -74,7 +74,7 @@ pub(crate) enum NamespaceChange {
     /// Write this to the `finalize` subresource.
     Finalize(Box<Namespace>),
     /// Requeue after this time.
-    LookAgain(Duration),
+    RequeueAfter(Duration),
 }
 
 /// Whether a namespace is terminating and has this controller's finalizer.
@@ -102,7 +102,7 @@ pub(crate) fn plan(namespace: &Namespace, contents: &NamespaceContents, now: Tim
         changes.push(NamespaceChange::Finalize(Box::new(shown)));
     } else {
         // Only some removals produce an event here, so poll as a fallback.
-        changes.push(NamespaceChange::LookAgain(
+        changes.push(NamespaceChange::RequeueAfter(
             contents
                 .grace
                 .unwrap_or_default()
@@ -313,7 +313,7 @@ impl NamespaceController {
                         _ => {}
                     }
                 }
-                NamespaceChange::LookAgain(after) => {
+                NamespaceChange::RequeueAfter(after) => {
                     let objects = contents
                         .remaining
                         .iter()
@@ -480,7 +480,7 @@ mod tests {
             ..Default::default()
         };
         let changes = plan(&namespace(&[FINALIZER]), &contents, now());
-        let [NamespaceChange::Status(shown), NamespaceChange::LookAgain(wait)] = &changes[..] else {
+        let [NamespaceChange::Status(shown), NamespaceChange::RequeueAfter(wait)] = &changes[..] else {
             panic!("{changes:?}")
         };
         assert_eq!(*wait, Duration::from_secs(9));
@@ -502,7 +502,7 @@ mod tests {
         let again = plan(shown, &contents, Timestamp::now());
         assert_eq!(
             again,
-            [NamespaceChange::LookAgain(*wait)],
+            [NamespaceChange::RequeueAfter(*wait)],
             "an unchanged state is written once"
         );
     }
@@ -522,7 +522,7 @@ mod tests {
             (silent, "NamespaceDeletionDiscoveryFailure"),
         ] {
             let changes = plan(&namespace(&[FINALIZER]), &contents, now());
-            let [NamespaceChange::Status(shown), NamespaceChange::LookAgain(_)] = &changes[..] else {
+            let [NamespaceChange::Status(shown), NamespaceChange::RequeueAfter(_)] = &changes[..] else {
                 panic!("{changes:?}")
             };
             assert_eq!(of_kind(shown, condition).status, "True");

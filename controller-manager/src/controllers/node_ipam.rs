@@ -148,7 +148,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             events,
             pools,
             nodes: caches.nodes,
-            given: Mutex::default(),
+            assigned: Mutex::default(),
             owners,
         });
         move |key| {
@@ -164,21 +164,21 @@ struct NodeCidrAllocator {
     pools: Vec<NodeCidrPool>,
     nodes: Cache<Node>,
     /// Allocations that may not be in the cache yet, by node.
-    given: Mutex<HashMap<String, Vec<IpNet>>>,
+    assigned: Mutex<HashMap<String, Vec<IpNet>>>,
     owners: Arc<Mutex<LastOwners>>,
 }
 
 impl NodeCidrAllocator {
     async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
         let Some(node) = self.nodes.get(&key) else {
-            self.given.lock().remove(&key.name);
+            self.assigned.lock().remove(&key.name);
             return Ok(Action::Done);
         };
         if !pod_cidrs(&node).is_empty() {
-            self.given.lock().remove(&key.name);
+            self.assigned.lock().remove(&key.name);
             return Ok(Action::Done);
         }
-        let mut taken = self.given.lock().clone();
+        let mut taken = self.assigned.lock().clone();
         taken.extend(
             self.nodes
                 .list()
@@ -207,7 +207,7 @@ impl NodeCidrAllocator {
             .await
             .map_err(Error::client(operation))?;
         tracing::info!(node = %key, ranges = text.join(","), "assigned pod CIDR to node");
-        self.given.lock().insert(key.name, assigned);
+        self.assigned.lock().insert(key.name, assigned);
         Ok(Action::Done)
     }
 }

@@ -68,7 +68,7 @@ pub(crate) enum NodeChange {
     /// Mark the pods of the node as not ready.
     PodsNotReady,
     /// Requeue when the grace period ends.
-    LookAgain(Duration),
+    RequeueAfter(Duration),
 }
 
 pub(crate) fn plan(observed: NodeHealthState<'_>, now: Timestamp) -> Vec<NodeChange> {
@@ -96,7 +96,7 @@ pub(crate) fn plan(observed: NodeHealthState<'_>, now: Timestamp) -> Vec<NodeCha
         changes.push(NodeChange::Taints(taints));
     }
     if silence < observed.grace {
-        changes.push(NodeChange::LookAgain(observed.grace - silence));
+        changes.push(NodeChange::RequeueAfter(observed.grace - silence));
     }
     changes
 }
@@ -374,7 +374,7 @@ impl NodeLifecycleController {
                     self.events.event(&*node, EventType::Normal, "NodeNotReady", message);
                     tracing::warn!(node = %key, "node stopped sending heartbeats, setting its conditions to Unknown");
                 }
-                NodeChange::LookAgain(after) => action = Action::RequeueAfter(after),
+                NodeChange::RequeueAfter(after) => action = Action::RequeueAfter(after),
             }
         }
         marked?;
@@ -558,7 +558,7 @@ mod tests {
     fn healthy_node_is_requeued_at_end_of_grace_period() {
         assert_eq!(
             planned(&node("True"), 15, false),
-            [NodeChange::LookAgain(Duration::from_secs(25))]
+            [NodeChange::RequeueAfter(Duration::from_secs(25))]
         );
     }
 

@@ -43,7 +43,7 @@ pub(crate) struct PodDeletion {
     pub reason: PodGcReason,
 }
 
-/// The pods to delete. `confirmed_missing_nodes` are nodes known not to exist. At most `threshold` terminated pods are
+/// The pods to delete. `missing` are nodes known not to exist. At most `threshold` terminated pods are
 /// kept; 0 keeps all.
 pub(crate) fn plan(
     pods: &[Arc<CachedPod>],

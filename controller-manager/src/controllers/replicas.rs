@@ -69,7 +69,7 @@ pub(crate) enum ReplicaChange {
     /// Write this status, with any failure of the preceding changes.
     Status(ReplicaStatus),
     /// Requeue when a ready pod becomes available.
-    LookAgain(Duration),
+    RequeueAfter(Duration),
 }
 
 /// Plans the changes that bring one object to its desired count. `owned` are its pods in any state. `related` also
@@ -95,7 +95,7 @@ pub(crate) fn plan(
     }
     let (status, wait) = status(view, owned, &active, now);
     changes.push(ReplicaChange::Status(status));
-    changes.extend(wait.map(ReplicaChange::LookAgain));
+    changes.extend(wait.map(ReplicaChange::RequeueAfter));
     changes
 }
 
@@ -310,7 +310,7 @@ mod tests {
                 ..
             })
         ));
-        assert_eq!(changes[1], ReplicaChange::LookAgain(Duration::from_secs(6)));
+        assert_eq!(changes[1], ReplicaChange::RequeueAfter(Duration::from_secs(6)));
     }
 
     #[test]

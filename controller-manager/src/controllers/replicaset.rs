@@ -253,7 +253,7 @@ impl<K: Replicated> ReplicaController<K> {
         };
         let (allowed, wait) = self.control.creation_allowance(&*object, &owned, *missing);
         *missing = allowed;
-        changes.extend(wait.map(ReplicaChange::LookAgain));
+        changes.extend(wait.map(ReplicaChange::RequeueAfter));
         self.apply(&object, changes).await
     }
 
@@ -292,7 +292,7 @@ impl<K: Replicated> ReplicaController<K> {
                             .map_err(Error::client(operation))?;
                     }
                 }
-                ReplicaChange::LookAgain(after) => wait = Some(after.min(wait.unwrap_or(after))),
+                ReplicaChange::RequeueAfter(after) => wait = Some(after.min(wait.unwrap_or(after))),
             }
         }
         into_reconcile_result(object, failed.map(|(_, error)| error))?;

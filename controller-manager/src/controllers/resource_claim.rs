@@ -64,11 +64,15 @@ pub(crate) fn plan_pod(
             break;
         }
         let existing = named.name().and_then(&claim);
-        let is_usable =
-            |existing: &ResourceClaim| !matches!(named, PodClaimRef::Made(_)) || claim::is_generated_for(existing, pod.uid());
+        let is_usable = |existing: &ResourceClaim| {
+            !matches!(named, PodClaimRef::Generated(_)) || claim::is_generated_for(existing, pod.uid())
+        };
         match (&named, existing.filter(|existing| is_usable(existing))) {
             (_, Some(existing)) => {
-                let is_allocated = existing.status.as_ref().is_some_and(|status| status.allocation.is_some());
+                let is_allocated = existing
+                    .status
+                    .as_ref()
+                    .is_some_and(|status| status.allocation.is_some());
                 if !pods::node(pod).is_empty()
                     && !pods::is_terminated(pod)
                     && is_allocated
@@ -79,7 +83,7 @@ pub(crate) fn plan_pod(
                     plan.unreserved.push(with_reservation(&existing, pod));
                 }
             }
-            (PodClaimRef::Made(_) | PodClaimRef::Awaited, None) if !pods::is_terminated(pod) => {
+            (PodClaimRef::Generated(_) | PodClaimRef::Pending, None) if !pods::is_terminated(pod) => {
                 let Some(name) = &entry.resource_claim_template_name else {
                     continue;
                 };
@@ -435,7 +439,9 @@ impl ResourceClaimController {
                     api.update(&without_finalizer(&claim)).await.map_err(operation())?;
                 }
             }
-            Some(ResourceClaimChange::Release) => drop(api.update(&without_finalizer(&claim)).await.map_err(operation())?),
+            Some(ResourceClaimChange::Release) => {
+                drop(api.update(&without_finalizer(&claim)).await.map_err(operation())?)
+            }
             Some(ResourceClaimChange::Delete) => {
                 let params = DeleteParams::default().uid(claim.uid());
                 match api.delete(&key.namespace, &key.name, &params).await {

@@ -158,7 +158,8 @@ fn partition(spec: &StatefulSetSpec) -> i32 {
 fn max_unavailable(spec: &StatefulSetSpec) -> usize {
     let rolling = spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
     let unavailable_limit = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
-    let unavailable_limit = unavailable_limit.and_then(|unavailable_limit| scaled(unavailable_limit, spec.replicas.unwrap_or(1), Rounding::Down));
+    let unavailable_limit = unavailable_limit
+        .and_then(|unavailable_limit| scaled(unavailable_limit, spec.replicas.unwrap_or(1), Rounding::Down));
     usize::try_from(unavailable_limit.unwrap_or(1)).unwrap_or(1).max(1)
 }
 
@@ -377,8 +378,9 @@ impl StatefulSetController {
             .status
             .as_ref()
             .and_then(|status| status.current_revision.as_deref());
-        let in_use =
-            |it: &ControllerRevision| current_revision == Some(it.name()) || pods.iter().any(|pod| revision_of(pod) == it.name());
+        let in_use = |it: &ControllerRevision| {
+            current_revision == Some(it.name()) || pods.iter().any(|pod| revision_of(pod) == it.name())
+        };
         let limit = spec.revision_history_limit.unwrap_or(10);
         let history = history::plan(&*set, &spec.template, &revisions, in_use, limit);
         let update = history.current.name().to_owned();

@@ -313,7 +313,11 @@ fn invalid_or_mismatched_cluster_size_is_rejected() {
         ),
     ] {
         let output = fixture.keelson("up", arguments);
-        assert!(text(&output.stderr).contains(expected_error), "{}", text(&output.stderr));
+        assert!(
+            text(&output.stderr).contains(expected_error),
+            "{}",
+            text(&output.stderr)
+        );
     }
     fixture.keelson("up", &[]);
     let output = fixture.keelson("up", &["--nodes", "3"]);

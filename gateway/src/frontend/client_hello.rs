@@ -26,7 +26,7 @@ pub(crate) struct PendingHandshake(StartHandshake<ReplayStream>);
 pub(crate) async fn read(stream: TcpStream) -> io::Result<PendingHandshake> {
     let replay = ReplayStream {
         stream,
-        memory: ReplayState::Hears(Vec::new()),
+        memory: ReplayState::Recording(Vec::new()),
     };
     Ok(PendingHandshake(
         LazyConfigAcceptor::new(Acceptor::default(), replay).await?,
@@ -51,15 +51,15 @@ impl PendingHandshake {
     ///
     /// If the handshake fails.
     pub(crate) async fn finish(mut self, config: Arc<ServerConfig>) -> io::Result<TlsStream<ReplayStream>> {
-        self.0.io.memory = ReplayState::Forgot;
+        self.0.io.memory = ReplayState::PassingThrough;
         self.0.into_stream(config).await
     }
 
     /// The stream, rewound to its first byte.
     pub(crate) fn into_rewound_stream(self) -> ReplayStream {
         let mut replay = self.0.io;
-        if let ReplayState::Hears(bytes) = replay.memory {
-            replay.memory = ReplayState::Says(bytes.into());
+        if let ReplayState::Recording(bytes) = replay.memory {
+            replay.memory = ReplayState::Replaying(bytes.into());
         }
         replay
     }
@@ -75,17 +75,17 @@ pub(crate) struct ReplayStream {
 #[derive(Debug)]
 enum ReplayState {
     /// Recording the bytes read.
-    Hears(Vec<u8>),
+    Recording(Vec<u8>),
     /// Replaying the recorded bytes before reading new ones.
-    Says(Bytes),
+    Replaying(Bytes),
     /// Passing reads through.
-    Forgot,
+    PassingThrough,
 }
 
 impl ReplayStream {
     /// A stream from which `first` has already been read.
     pub(crate) fn replaying(stream: TcpStream, first: Vec<u8>) -> Self {
-        let memory = ReplayState::Says(first.into());
+        let memory = ReplayState::Replaying(first.into());
         Self { stream, memory }
     }
 }
@@ -94,21 +94,21 @@ impl AsyncRead for ReplayStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { stream, memory } = &mut *self;
         match memory {
-            ReplayState::Hears(bytes) => {
+            ReplayState::Recording(bytes) => {
                 let before = buf.filled().len();
                 let polled = Pin::new(stream).poll_read(cx, buf);
                 bytes.extend_from_slice(&buf.filled()[before..]);
                 polled
             }
-            ReplayState::Says(bytes) if !bytes.is_empty() => {
+            ReplayState::Replaying(bytes) if !bytes.is_empty() => {
                 let length = bytes.len().min(buf.remaining());
                 buf.put_slice(&bytes.split_to(length));
                 if bytes.is_empty() {
-                    *memory = ReplayState::Forgot;
+                    *memory = ReplayState::PassingThrough;
                 }
                 Poll::Ready(Ok(()))
             }
-            ReplayState::Says(_) | ReplayState::Forgot => Pin::new(stream).poll_read(cx, buf),
+            ReplayState::Replaying(_) | ReplayState::PassingThrough => Pin::new(stream).poll_read(cx, buf),
         }
     }
 }

@@ -82,8 +82,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let client = Arc::new(ClientConnection {
-        visit: connection,
-        elsewhere,
+        info: connection,
+        alt_svc: elsewhere,
         proxy: proxy.clone(),
         // Every request checks the token under a lock; a child token avoids contention between CPUs.
         closing: closing.child(),
@@ -96,8 +96,8 @@ where
 
 /// State shared by the requests of a connection.
 struct ClientConnection {
-    visit: ConnectionInfo,
-    elsewhere: Option<HeaderValue>,
+    info: ConnectionInfo,
+    alt_svc: Option<HeaderValue>,
     proxy: Arc<HttpProxy>,
     closing: Shutdown,
 }
@@ -107,10 +107,13 @@ impl ClientConnection {
     async fn handle(&self, request: Request<Incoming>) -> Result<ProxyResponse, Infallible> {
         let (parts, body) = request.into_parts();
         let body = IncomingBody::new(http_body_util::Either::Left(body), &parts.headers);
-        let mut response = self.proxy.handle(Request::from_parts(parts, body), &self.visit).await;
-        if let Some(elsewhere) = &self.elsewhere {
+        let mut response = self.proxy.handle(Request::from_parts(parts, body), &self.info).await;
+        if let Some(elsewhere) = &self.alt_svc {
             // A backend's own `Alt-Svc` header takes precedence.
-            response.headers_mut().entry(ALT_SVC).or_insert_with(|| elsewhere.clone());
+            response
+                .headers_mut()
+                .entry(ALT_SVC)
+                .or_insert_with(|| elsewhere.clone());
         }
         Ok(response)
     }
@@ -193,7 +196,14 @@ mod tests {
         };
         let (mut client, server) = tokio::io::duplex(4096);
         client.write_all(b"PRI").await.unwrap();
-        let serving = serve(server, ClientProtocol::Http2, connection, None, &proxy, &Shutdown::new());
+        let serving = serve(
+            server,
+            ClientProtocol::Http2,
+            connection,
+            None,
+            &proxy,
+            &Shutdown::new(),
+        );
         tokio::time::timeout(IDLE_TIMEOUT * 2, serving).await.unwrap().unwrap();
     }
 }

@@ -46,7 +46,7 @@ where
     let mut lent = Box::new(ReclaimableStream {
         stream,
         unread: Bytes::new(),
-        signs: Arc::default(),
+        activity: Arc::default(),
         deadline: WriteDeadline::default(),
     });
     Box::pin(async move {
@@ -59,7 +59,7 @@ where
                 None => return Ok(()),
             }
             // Only completed requests extend the deadline, so a slow header cannot keep the connection open.
-            let before = std::mem::replace(&mut answered, lent.signs.ended.load(Relaxed));
+            let before = std::mem::replace(&mut answered, lent.activity.ended.load(Relaxed));
             if before != answered {
                 until = Instant::now() + IDLE_TIMEOUT;
             }
@@ -90,8 +90,8 @@ where
     S: AsyncStream + 'static,
     F: Future<Output = ProxyResponse>,
 {
-    let signs = lent.signs.clone();
-    let own = lent.signs.clone();
+    let signs = lent.activity.clone();
+    let own = lent.activity.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let busy = InFlightGuard::with(&request, &own);
         respond(request).map(|respond| Ok::<_, Infallible>(respond.map(|body| GuardedBody::new(body, busy))))
@@ -131,7 +131,7 @@ where
 /// Tracks whether a connection is between requests.
 #[derive(Debug, Default)]
 struct ConnectionActivity {
-    begun: AtomicUsize,
+    started: AtomicUsize,
     ended: AtomicUsize,
     /// Whether the last request had a body. Only hyper knows where it ends, and its remainder must not be parsed as a
     /// request.
@@ -149,7 +149,7 @@ impl ConnectionActivity {
             let before = self.ended.load(Relaxed);
             sleep(*pause).await;
             *pause = IDLE_CHECK_INTERVALS.1.min(*pause * 2);
-            if self.begun.load(Relaxed) == before && !self.had_body.load(Relaxed) && !self.is_blocked.load(Relaxed) {
+            if self.started.load(Relaxed) == before && !self.had_body.load(Relaxed) && !self.is_blocked.load(Relaxed) {
                 return;
             }
         }
@@ -166,7 +166,7 @@ struct InFlightGuard(Arc<ConnectionActivity>);
 
 impl InFlightGuard {
     fn with(request: &Request<Incoming>, signs: &Arc<ConnectionActivity>) -> Self {
-        signs.begun.fetch_add(1, Relaxed);
+        signs.started.fetch_add(1, Relaxed);
         signs.had_body.store(!request.body().is_end_stream(), Relaxed);
         Self(signs.clone())
     }
@@ -183,7 +183,7 @@ struct ReclaimableStream<S> {
     stream: S,
     /// Buffered bytes to read before the stream's.
     unread: Bytes,
-    signs: Arc<ConnectionActivity>,
+    activity: Arc<ConnectionActivity>,
     deadline: WriteDeadline,
 }
 
@@ -219,7 +219,7 @@ impl<S: AsyncStream> AsyncWrite for ReclaimableStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(cx, buf);
         let polled = self.deadline.check(polled, cx);
-        self.signs.record_write(polled)
+        self.activity.record_write(polled)
     }
 
     fn poll_write_vectored(
@@ -229,7 +229,7 @@ impl<S: AsyncStream> AsyncWrite for ReclaimableStream<S> {
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         let polled = self.deadline.check(polled, cx);
-        self.signs.record_write(polled)
+        self.activity.record_write(polled)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -239,16 +239,16 @@ impl<S: AsyncStream> AsyncWrite for ReclaimableStream<S> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_flush(cx);
         let polled = self.deadline.check(polled, cx);
-        self.signs.record_write(polled)
+        self.activity.record_write(polled)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.signs.is_kept.load(Relaxed) {
+        if self.activity.is_kept.load(Relaxed) {
             return Poll::Ready(Ok(()));
         }
         let polled = Pin::new(&mut self.stream).poll_shutdown(cx);
         let polled = self.deadline.check(polled, cx);
-        self.signs.record_write(polled)
+        self.activity.record_write(polled)
     }
 }
 
@@ -303,7 +303,10 @@ mod tests {
         ] {
             client.write_all(request.as_bytes()).await.unwrap();
             let response = read_until(&mut client, expected).await;
-            assert!(response.starts_with("HTTP/1.1 200") && !response.contains("close"), "{response}");
+            assert!(
+                response.starts_with("HTTP/1.1 200") && !response.contains("close"),
+                "{response}"
+            );
             rests.recv().await.unwrap();
         }
         closing.request();
@@ -321,7 +324,7 @@ mod tests {
             (1, 1, false, true, false),
         ] {
             let signs = ConnectionActivity {
-                begun: AtomicUsize::new(started),
+                started: AtomicUsize::new(started),
                 ended: AtomicUsize::new(ended),
                 had_body: had_body.into(),
                 is_blocked: is_blocked.into(),

@@ -178,7 +178,7 @@ impl SocketManager {
         let port_config = SocketContext {
             socket: opening.over_quic.unwrap_or(socket),
             proxy: self.proxy.clone(),
-            resting: Arc::default(),
+            ejection: Arc::default(),
             closing: closing.clone(),
             stop: stop.clone(),
             proxy_peers: self.proxy_peers.clone().into(),
@@ -246,7 +246,7 @@ fn bind_address(configured: IpAddr) -> IpAddr {
 struct SocketContext {
     socket: SocketKey,
     proxy: Arc<HttpProxy>,
-    resting: Arc<OutlierEjection>,
+    ejection: Arc<OutlierEjection>,
     /// Triggered when the socket is no longer needed or the gateway stops.
     closing: Shutdown,
     stop: ShutdownStages,
@@ -364,7 +364,14 @@ impl SocketContext {
             else {
                 return Ok(close_connection());
             };
-            return Ok(http::serve(stream, protocol, connection, None, &self.proxy, &self.closing));
+            return Ok(http::serve(
+                stream,
+                protocol,
+                connection,
+                None,
+                &self.proxy,
+                &self.closing,
+            ));
         }
         let hello = tokio::time::timeout(HANDSHAKE_TIMEOUT, client_hello::read(stream)).await??;
         let name = hello.server_name().to_ascii_lowercase();
@@ -378,7 +385,7 @@ impl SocketContext {
         }
         let mut asks_for_certificate = false;
         let config = match port_config.handler_for(&name) {
-            HostHandler::Nobody => return Ok(close_connection()),
+            HostHandler::Unserved => return Ok(close_connection()),
             HostHandler::Ingress => match &port_config.ingress {
                 Some((table, Some(tls))) => match table.handshake(&name) {
                     None => Some(tls.clone()),
@@ -468,11 +475,11 @@ impl SocketContext {
                 return Ok(());
             };
             let endpoints = slot.endpoints.load_full();
-            for endpoint in endpoints.choose(&self.resting, usize::MAX) {
+            for endpoint in endpoints.choose(&self.ejection, usize::MAX) {
                 match slot.pool.connect(endpoint, is_sealed).await {
                     Ok(mut service) => {
                         if let Some(version) = endpoints
-                            .told
+                            .proxy_protocol
                             .or(streams.sends_proxy_protocol.then_some(ProxyProtocolVersion::V1))
                         {
                             version.write_header(&mut service, peer, own).await?;
@@ -483,7 +490,7 @@ impl SocketContext {
                     }
                     Err(error) => {
                         tracing::debug!(%peer, %endpoint, %error, "cannot connect to the endpoint");
-                        self.resting.record_connect_failure(endpoint);
+                        self.ejection.record_connect_failure(endpoint);
                     }
                 }
             }

@@ -83,7 +83,7 @@ async fn open_session(
     client: SocketAddr,
 ) -> Option<UdpSession> {
     let service = pick_backend(&backends.choices)?.service.as_ref()?;
-    let endpoint = service.endpoints.load().choose(&context.resting, 1).pop()?;
+    let endpoint = service.endpoints.load().choose(&context.ejection, 1).pop()?;
     let any: SocketAddr = match endpoint {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),

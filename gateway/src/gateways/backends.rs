@@ -29,7 +29,7 @@ pub(crate) type BackendTlsConfigs =
 /// Resolves the backends of one route.
 pub(crate) struct BackendResolver<'a> {
     pub objects: &'a GatewayApiObjects,
-    pub around: &'a ClusterLookups<'a>,
+    pub lookups: &'a ClusterLookups<'a>,
     pub kept: TranslationCaches<'a>,
     pub policies: &'a BackendTlsPolicies,
     pub budget: &'a Budget,
@@ -84,7 +84,7 @@ impl BackendResolver<'_> {
             return problem("RefNotPermitted", message);
         }
         let key = ObjectKey::new(namespace, to.name.clone());
-        let Some(service) = (self.around.service)(&key) else {
+        let Some(service) = (self.lookups.service)(&key) else {
             return problem("BackendNotFound", format!("Service {key} not found"));
         };
         let Some(number) = to.port else {

@@ -69,7 +69,9 @@ pub(crate) fn merge(
             "lastTransitionTime": since.map_or_else(|| format!("{now:.0}"), str::to_owned),
         })
     });
-    merge_in_place(before, own, "type", |one| own_types.iter().any(|name| one["type"] == *name))
+    merge_in_place(before, own, "type", |one| {
+        own_types.iter().any(|name| one["type"] == *name)
+    })
 }
 
 /// Replaces the gateway's entries in a list in place, matching them by field `key`, and appends new ones. Reordering
@@ -181,8 +183,9 @@ impl DesiredStatus {
             Value::Object(_) => before.clone(),
             _ => json!({}),
         };
-        let merged =
-            |entry: &Value, own: &[DesiredCondition], own_types| merge(&entry["conditions"], own, own_types, generation, now);
+        let merged = |entry: &Value, own: &[DesiredCondition], own_types| {
+            merge(&entry["conditions"], own, own_types, generation, now)
+        };
         match self {
             Self::Class(conditions) => {
                 status["conditions"] = merged(before, conditions, CLASS_CONDITIONS);

@@ -128,7 +128,7 @@ pub(crate) fn conflicting_listener<'a>(
 ) -> Option<&'a PlanListener> {
     let kind = |serves: &ListenerHandler| match serves {
         ListenerHandler::Http(_) => Some("HTTP"),
-        ListenerHandler::Https(..) | ListenerHandler::Tls(..) | ListenerHandler::Waits => Some("TLS"),
+        ListenerHandler::Https(..) | ListenerHandler::Tls(..) | ListenerHandler::AwaitingCertificate => Some("TLS"),
         ListenerHandler::Bytes(_) => Some("bytes"),
         ListenerHandler::Nothing => None,
     };

@@ -57,7 +57,7 @@ struct CommonRuleSpec<'a> {
 struct RouteParser<'a, 'b> {
     finder: &'a mut BackendResolver<'b>,
     owner: Arc<RouteOwner>,
-    speaks: BackendProtocol,
+    protocol: BackendProtocol,
     resolved: DesiredCondition,
 }
 
@@ -150,7 +150,7 @@ impl<'a, 'b> RouteParser<'a, 'b> {
         Self {
             finder,
             owner: Arc::new(owner),
-            speaks: protocol,
+            protocol,
             resolved: DesiredCondition::satisfied("ResolvedRefs", "ResolvedRefs"),
         }
     }
@@ -161,7 +161,7 @@ impl<'a, 'b> RouteParser<'a, 'b> {
             kind: owner.kind,
             namespace: &owner.key.namespace,
         };
-        match self.finder.resolve(from, to, self.speaks) {
+        match self.finder.resolve(from, to, self.protocol) {
             Ok(service) => service,
             Err(problem) => {
                 self.resolved = DesiredCondition::unsatisfied("ResolvedRefs", problem.reason, problem.message);
@@ -251,7 +251,8 @@ impl<'a, 'b> RouteParser<'a, 'b> {
                         (None, percent) => (percent.unwrap_or(100), 100),
                     };
                     let service = self.service(&mirror.backend_ref);
-                    filters.mirrors
+                    filters
+                        .mirrors
                         .extend(service.map(|service| MirrorFilter { service, share }));
                 }
                 "CORS" => filters.cors = filter.cors.clone().map(cors),
@@ -292,7 +293,7 @@ fn path_rewrite(modifier: PathModifier) -> PathRewrite {
         } else {
             format!("/{whole}")
         }),
-        None => PathRewrite::Beginning(modifier.replace_prefix_match.unwrap_or_default()),
+        None => PathRewrite::ReplacePrefix(modifier.replace_prefix_match.unwrap_or_default()),
     }
 }
 

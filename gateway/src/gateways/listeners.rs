@@ -385,7 +385,7 @@ impl ManagedGateway {
             .into_iter()
             .chain(sets.map(|set| (&set.key, &set.object.spec.listeners)))
         {
-            let exposure = (around.place)(&self.key);
+            let exposure = (around.exposure)(&self.key);
             let (advertised, additional) = exposure.access_paths(false);
             let no_routes = Arc::new(BlockedRoutes::default());
             for path in additional.into_iter().chain([advertised]) {
@@ -410,7 +410,7 @@ impl ManagedGateway {
 
     /// Adds its listeners to the ports and computes its statuses.
     pub(crate) fn finish(mut self, translation: &mut Translation, around: &ClusterLookups<'_>) {
-        let exposure = (around.place)(&self.key);
+        let exposure = (around.exposure)(&self.key);
         let refused = self.rejection();
         let entries = std::mem::take(&mut self.entries).into_iter();
         let entries: Vec<(PlanListener, ListenerState)> = entries
@@ -518,7 +518,8 @@ impl ManagedGateway {
             let conditions = set.conditions(&listeners, is_accepted);
             attached += usize::from(conditions[0].status == "True");
             let status = DesiredStatus::Set(conditions, listeners);
-            translation.statuses
+            translation
+                .statuses
                 .push(StatusReport::new("listenersets", &set.object.metadata, status));
         }
         let status = DesiredStatus::Gateway {
@@ -527,7 +528,8 @@ impl ManagedGateway {
             listeners: of(None).cloned().collect(),
             sets: attached,
         };
-        translation.statuses
+        translation
+            .statuses
             .push(StatusReport::new("gateways", &self.gateway.metadata, status));
     }
 
@@ -685,7 +687,7 @@ impl ListenerState {
                 Some(route) => ListenerHandler::Bytes(route.backends),
                 None => ListenerHandler::Nothing,
             },
-            ("HTTPS" | "TLS", None) => ListenerHandler::Waits,
+            ("HTTPS" | "TLS", None) => ListenerHandler::AwaitingCertificate,
             _ => ListenerHandler::Nothing,
         }
     }
@@ -740,7 +742,8 @@ impl ListenerState {
             (serves, self.spec.protocol.as_str()),
             (ListenerHandler::Nothing, "TCP" | "UDP")
         );
-        let can_serve = !matches!(serves, ListenerHandler::Nothing | ListenerHandler::Waits) || is_waiting;
+        let can_serve =
+            !matches!(serves, ListenerHandler::Nothing | ListenerHandler::AwaitingCertificate) || is_waiting;
         let mut programmed = match (is_good, can_serve, access_path.local_socket(socket)) {
             (false, ..) => DesiredCondition::unsatisfied(
                 "Programmed",

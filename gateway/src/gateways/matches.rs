@@ -57,14 +57,14 @@ impl<'a> MatchParser<'a> {
 
     fn path_pattern(&mut self, text: &str, anchoring: Anchoring) -> PathMatcher {
         self.compile(text, anchoring)
-            .map_or_else(|| PathMatcher::uncompiled(text), PathMatcher::Like)
+            .map_or_else(|| PathMatcher::uncompiled(text), PathMatcher::Regex)
     }
 
     fn value(&mut self, spec: &NamedMatch) -> ValueMatcher {
         match spec.r#type.as_deref() {
             Some("RegularExpression") => self
                 .compile(&spec.value, Anchoring::WholeValue)
-                .map_or(ValueMatcher::Any, ValueMatcher::Like),
+                .map_or(ValueMatcher::Any, ValueMatcher::Regex),
             _ => ValueMatcher::One(spec.value.clone()),
         }
     }

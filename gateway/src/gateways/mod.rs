@@ -65,7 +65,7 @@ pub struct ClusterLookups<'a> {
     pub secret: &'a dyn Fn(&ObjectKey) -> Option<Arc<Secret>>,
     pub config_map: &'a dyn Fn(&ObjectKey) -> Option<Arc<ConfigMap>>,
     pub namespace: &'a dyn Fn(&str) -> Option<Arc<Namespace>>,
-    pub place: &'a dyn Fn(&ObjectKey) -> GatewayExposure,
+    pub exposure: &'a dyn Fn(&ObjectKey) -> GatewayExposure,
     /// The other users of the nodes' addresses.
     pub sharing: &'a SharedAddressPolicy,
 }
@@ -200,7 +200,8 @@ pub fn translate(
         front.finish(&mut translation, around);
     }
     let is_open = |listener: &PlanListener| !matches!(listener.serves, ListenerHandler::Nothing);
-    translation.port_configs
+    translation
+        .port_configs
         .retain(|_, port_config| port_config.listeners.iter().any(is_open));
     for port_config in translation.port_configs.values_mut() {
         // The sort is stable, so the older Gateway's listeners come first.

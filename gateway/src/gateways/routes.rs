@@ -370,7 +370,7 @@ impl RouteAttacher<'_> {
                 budget.charge(route.base_cost())?;
                 let mut resolver = BackendResolver {
                     objects: self.objects,
-                    around: lookups,
+                    lookups,
                     kept: self.kept,
                     policies: self.policies,
                     budget,

@@ -58,7 +58,7 @@ impl CompiledPath<'_> {
         let (class, length, yields) = match &self.matcher {
             PathMatcher::One(_) => (1, 0, false),
             PathMatcher::Below(path) | PathMatcher::StartsWith(path) => (2, path.len(), false),
-            PathMatcher::Like(_) | PathMatcher::Uncompiled { .. } => (2, self.written.len(), true),
+            PathMatcher::Regex(_) | PathMatcher::Uncompiled { .. } => (2, self.written.len(), true),
             PathMatcher::Rest => (3, 0, false),
         };
         Rank {
@@ -299,7 +299,7 @@ impl<'a> CompiledIngress<'a> {
                     let pattern = context.patterns.compile(written, Anchoring::PathPrefix, budget);
                     budget.check()?;
                     match pattern {
-                        Ok(pattern) => matcher = PathMatcher::Like(pattern),
+                        Ok(pattern) => matcher = PathMatcher::Regex(pattern),
                         Err(mut error) => {
                             if self.annotations.restricts_access() {
                                 error += ". Paths with the same literal prefix return 503 until it is corrected";

@@ -310,11 +310,7 @@ impl ConnectionPool {
         let pool = self.clone();
         CheckedOutConnection {
             sender,
-            busy: InUseGuard {
-                pool,
-                place: key,
-                freed: None,
-            },
+            busy: InUseGuard { pool, key, freed: None },
         }
     }
 
@@ -386,7 +382,7 @@ struct CheckedOutConnection {
 #[derive(Debug)]
 struct InUseGuard {
     pool: Arc<ConnectionPool>,
-    place: ConnectionKey,
+    key: ConnectionKey,
     /// The connection, once it can be reused.
     freed: Option<IdleConnection>,
 }
@@ -401,7 +397,7 @@ impl CheckedOutConnection {
 
 impl Drop for InUseGuard {
     fn drop(&mut self) {
-        let (to, worker) = self.place;
+        let (to, worker) = self.key;
         // If the entry is missing, the endpoint was removed.
         if let Some(own) = self
             .pool

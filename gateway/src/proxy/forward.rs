@@ -68,7 +68,7 @@ impl HttpProxy {
 
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let client = upgrade.ok_or(UNREQUESTED_UPGRADE)?;
-            let guards = (grant.turn.take(), route.connection.held.clone());
+            let guards = (grant.permit.take(), route.connection.held.clone());
             self.tunnel_upgraded(client, hyper::upgrade::on(&mut response), guards);
         } else {
             prepare_for_client(response.headers_mut())?;
@@ -86,10 +86,10 @@ impl HttpProxy {
         {
             headers.append(header::SET_COOKIE, value);
         }
-        for (name, value) in &grant.answer {
+        for (name, value) in &grant.response {
             headers.append(name.clone(), value.clone());
         }
-        Ok(response.map(|body| match grant.turn {
+        Ok(response.map(|body| match grant.permit {
             None => body.boxed_unsync(),
             Some(permit) => GuardedBody::new(body, permit).boxed_unsync(),
         }))

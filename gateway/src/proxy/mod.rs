@@ -229,7 +229,7 @@ impl HttpProxy {
             route: None,
             endpoint: None,
             status: StatusCode::OK,
-            begun: started,
+            started,
         }
     }
 

@@ -176,7 +176,7 @@ impl FakeCluster {
             secret: &|key| self.secrets.get(key).cloned(),
             config_map: &|key| self.maps.get(key).cloned(),
             namespace: &|name| self.namespaces.get(name).cloned(),
-            place: &|gateway| {
+            exposure: &|gateway| {
                 let service = ObjectKey::new(gateway.namespace.clone(), format!("gateway-{}", gateway.name));
                 let service = self.services.get(&service);
                 match self.has_pool {
@@ -380,7 +380,12 @@ pub fn send_raw_over(stream: &mut (impl Read + Write), text: &str) -> String {
 pub fn start_backend(ip: &str, respond: impl Fn(&mut TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind((ip.parse::<IpAddr>().unwrap(), 0)).unwrap();
     let address = listener.local_addr().unwrap();
-    std::thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| respond(&mut stream)));
+    std::thread::spawn(move || {
+        listener
+            .incoming()
+            .flatten()
+            .for_each(|mut stream| respond(&mut stream))
+    });
     address
 }
 

@@ -150,7 +150,8 @@ spec:
 }
 
 pub fn secret(name: &str, hosts: &[&str]) -> (String, rcgen::CertifiedKey<rcgen::KeyPair>) {
-    let certificate = rcgen::generate_simple_self_signed(hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>());
+    let certificate =
+        rcgen::generate_simple_self_signed(hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>());
     let certificate = certificate.unwrap();
     let coded = |text: String| base64::Engine::encode(&base64::engine::general_purpose::STANDARD, text);
     let yaml = format!(

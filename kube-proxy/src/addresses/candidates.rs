@@ -23,7 +23,7 @@ pub(crate) struct VipCandidate {
     /// Cordoned or not ready, so used only as a last resort.
     pub is_spare: bool,
     /// A hash that gives each IP its own node order, which spreads the IPs.
-    lot: u64,
+    rank_hash: u64,
     pub node: String,
 }
 
@@ -93,7 +93,7 @@ fn order<'a>(address: IpAddr, nodes: impl Iterator<Item = &'a Arc<Node>>) -> Vec
         (address, node.name()).hash(&mut hasher);
         VipCandidate {
             is_spare: is_spare(node),
-            lot: hasher.finish(),
+            rank_hash: hasher.finish(),
             node: node.name().to_owned(),
         }
     };
@@ -186,7 +186,10 @@ mod tests {
             {"addresses": ["10.244.2.2"], "nodeName": "b", "conditions": {"ready": true}}]));
         let web = service("Local", json!({"ip": "10.0.0.200"}));
         let candidates = for_services(&[web], &nodes, |_| vec![endpoints.clone()]);
-        assert_eq!(names(&candidates[&IpAddr::from([10, 0, 0, 200])]), BTreeSet::from(["b"]));
+        assert_eq!(
+            names(&candidates[&IpAddr::from([10, 0, 0, 200])]),
+            BTreeSet::from(["b"])
+        );
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub(crate) struct LeaseSnapshot {
     /// The holder of each IP.
     pub holders: BTreeMap<IpAddr, String>,
     /// The revision of each node's heartbeat Lease.
-    pub signs: BTreeMap<String, String>,
+    pub heartbeats: BTreeMap<String, String>,
     /// The IPs for which each holder has no interface in the subnet. Earlier versions do not report them.
     pub off_link: BTreeMap<String, BTreeSet<IpAddr>>,
 }
@@ -55,7 +55,7 @@ type Heartbeats = BTreeMap<String, (Option<String>, u32)>;
 fn count_misses(signs: &mut Heartbeats, holders: &BTreeSet<&String>, leases: &LeaseSnapshot) {
     signs.retain(|node, _| holders.contains(node));
     for holder in holders {
-        let sign = leases.signs.get(*holder);
+        let sign = leases.heartbeats.get(*holder);
         match signs.get_mut(*holder) {
             Some((seen, missed)) if seen.as_ref() == sign => *missed += 1,
             _ => _ = signs.insert((*holder).clone(), (sign.cloned(), 0)),
@@ -68,7 +68,7 @@ fn count_misses(signs: &mut Heartbeats, holders: &BTreeSet<&String>, leases: &Le
 pub(crate) struct VipElection {
     own: String,
     /// Of each holder, counted in ticks.
-    signs: Heartbeats,
+    heartbeats: Heartbeats,
     /// Of the holders that this node would succeed, counted in half ticks.
     ahead: Heartbeats,
     /// For how many ticks each IP has been available.
@@ -81,7 +81,7 @@ impl VipElection {
     pub(crate) fn new(own: &str) -> Self {
         Self {
             own: own.to_owned(),
-            signs: Heartbeats::new(),
+            heartbeats: Heartbeats::new(),
             ahead: Heartbeats::new(),
             open: BTreeMap::new(),
             off_link: BTreeSet::new(),
@@ -90,7 +90,11 @@ impl VipElection {
 
     /// The holders that missed a heartbeat and that this node would succeed; they are worth probing on the link. Call
     /// it twice per tick while [`Self::is_next`].
-    pub(crate) fn suspects<'a>(&mut self, candidates: &VipCandidates, leases: &'a LeaseSnapshot) -> BTreeSet<&'a String> {
+    pub(crate) fn suspects<'a>(
+        &mut self,
+        candidates: &VipCandidates,
+        leases: &'a LeaseSnapshot,
+    ) -> BTreeSet<&'a String> {
         let is_next = |address, holder: &String| {
             let next = candidates
                 .get(address)
@@ -115,17 +119,19 @@ impl VipElection {
     /// Records that a suspect did not answer the probe.
     pub(crate) fn mark_dead(&mut self, holder: &str) {
         if let Some((sign, _)) = self.ahead.get(holder) {
-            self.signs
+            self.heartbeats
                 .insert(holder.to_owned(), (sign.clone(), MAX_MISSED_HEARTBEATS));
         }
     }
 
     /// Call it once per tick.
     pub(crate) fn decide(&mut self, candidates: &VipCandidates, leases: &LeaseSnapshot) -> ElectionDecision {
-        count_misses(&mut self.signs, &leases.holders.values().collect(), leases);
+        count_misses(&mut self.heartbeats, &leases.holders.values().collect(), leases);
         let mut decision = ElectionDecision::default();
         for (address, holder) in &leases.holders {
-            let candidate = candidates.get(address).and_then(|candidates| self.own_candidate(candidates));
+            let candidate = candidates
+                .get(address)
+                .and_then(|candidates| self.own_candidate(candidates));
             let is_own = *holder == self.own;
             if is_own && candidate.is_some() {
                 decision.held.insert(*address);
@@ -152,14 +158,14 @@ impl VipElection {
         self.open.retain(|address, _| candidates.contains_key(address));
         if !decision.held.is_empty() || decision.steps.iter().any(|step| matches!(step, LeaseAction::Take(_))) {
             decision.steps.insert(LeaseAction::Sign);
-        } else if leases.signs.contains_key(&self.own) {
+        } else if leases.heartbeats.contains_key(&self.own) {
             decision.steps.insert(LeaseAction::Rest);
         }
         decision
     }
 
     fn is_silent(&self, holder: &str) -> bool {
-        self.signs
+        self.heartbeats
             .get(holder)
             .is_some_and(|(_, missed)| *missed >= MAX_MISSED_HEARTBEATS)
     }
@@ -185,8 +191,8 @@ impl VipElection {
                 let is_off_link = self.off_link.contains(&address);
                 let reported = leases.off_link.get(holder);
                 let is_holder_off_link = reported.map_or(is_off_link, |addresses| addresses.contains(&address));
-                let is_worse =
-                    candidate.is_none_or(|candidate| (is_holder_off_link, candidate.is_spare) > (is_off_link, own.is_spare));
+                let is_worse = candidate
+                    .is_none_or(|candidate| (is_holder_off_link, candidate.is_spare) > (is_off_link, own.is_spare));
                 is_worse.then_some(rank + 1)
             }
             _ => Some(rank),
@@ -249,13 +255,13 @@ pub(super) mod tests {
                 for step in contest.decide(candidates, &self.leases).steps {
                     match step {
                         LeaseAction::Sign => {
-                            self.leases.signs.insert(name.clone(), self.beats.to_string());
+                            self.leases.heartbeats.insert(name.clone(), self.beats.to_string());
                             self.leases.off_link.insert(name.clone(), contest.off_link.clone());
                         }
                         LeaseAction::Take(address) => _ = self.leases.holders.insert(address, name.clone()),
                         LeaseAction::Leave(address) => _ = self.leases.holders.remove(&address),
                         LeaseAction::Rest => {
-                            self.leases.signs.remove(name);
+                            self.leases.heartbeats.remove(name);
                             self.leases.off_link.remove(name);
                         }
                     }

@@ -24,7 +24,7 @@ const HOP_LIMIT: u8 = 255;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NeighborMessage {
     /// A request for the owner of an address.
-    Asks {
+    Solicitation {
         wanted: IpAddr,
         /// The requester; unspecified in a probe by a host that is about to take the address.
         by: IpAddr,
@@ -47,7 +47,7 @@ pub(crate) fn read_arp(packet: &[u8]) -> Option<NeighborMessage> {
         return None;
     }
     match u16::from_be_bytes(*operation) {
-        REQUEST if sender != target => Some(NeighborMessage::Asks {
+        REQUEST if sender != target => Some(NeighborMessage::Solicitation {
             wanted: target.into(),
             by: sender.into(),
         }),
@@ -77,7 +77,7 @@ pub(crate) fn read_ndp(packet: &[u8]) -> Option<NeighborMessage> {
     let by = ipv6(&head[8..24]);
     let target = ipv6(&message[8..24]);
     match message[0] {
-        SOLICITATION => Some(NeighborMessage::Asks {
+        SOLICITATION => Some(NeighborMessage::Solicitation {
             wanted: target.into(),
             by: by.into(),
         }),
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn reply_goes_to_the_requester() {
         let request = arp(REQUEST, (OTHER, [10, 0, 0, 9].into()), ([0; 6], [10, 0, 0, 200].into()));
-        let Some(NeighborMessage::Asks { wanted, by }) = read_arp(&request) else {
+        let Some(NeighborMessage::Solicitation { wanted, by }) = read_arp(&request) else {
             panic!("a question")
         };
         assert_eq!((wanted, by), ([10, 0, 0, 200].into(), [10, 0, 0, 9].into()));
@@ -238,7 +238,10 @@ mod tests {
                 IpAddr::V4(_) => (read_arp, Ipv4Addr::UNSPECIFIED.into()),
                 IpAddr::V6(_) => (read_ndp, Ipv6Addr::UNSPECIFIED.into()),
             };
-            assert_eq!(read(&packet), Some(NeighborMessage::Asks { wanted: address, by }));
+            assert_eq!(
+                read(&packet),
+                Some(NeighborMessage::Solicitation { wanted: address, by })
+            );
         }
     }
 

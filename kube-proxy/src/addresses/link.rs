@@ -49,7 +49,7 @@ pub struct L2Announcer {
     held: Mutex<BTreeMap<IpAddr, AnnouncedAddress>>,
     claimed: Mutex<BTreeMap<IpAddr, Mac>>,
     /// The addresses being probed, each with the MAC address that claimed it.
-    asked: Mutex<BTreeMap<IpAddr, (Vec<AnnounceDevice>, Option<Mac>)>>,
+    probed: Mutex<BTreeMap<IpAddr, (Vec<AnnounceDevice>, Option<Mac>)>>,
     /// Notified when another host claims one of the addresses.
     pub disputed: Notify,
 }
@@ -62,7 +62,7 @@ impl L2Announcer {
             ndp: listen(IPV6, &neighbour_discovery()).ok(),
             held: Mutex::default(),
             claimed: Mutex::default(),
-            asked: Mutex::default(),
+            probed: Mutex::default(),
             disputed: Notify::new(),
         })
     }
@@ -102,7 +102,7 @@ impl L2Announcer {
     /// Probes which of these addresses another host has; taking one would break that host's connections.
     pub async fn owners(&self, wanted: &BTreeMap<IpAddr, Vec<AnnounceDevice>>) -> BTreeMap<IpAddr, Mac> {
         let requested = wanted.iter().map(|(address, ports)| (*address, (ports.clone(), None)));
-        *self.asked.lock() = requested.collect();
+        *self.probed.lock() = requested.collect();
         for _ in 0..PROBE_COUNT {
             for (address, ports) in wanted {
                 for port in ports {
@@ -111,7 +111,7 @@ impl L2Announcer {
             }
             tokio::time::sleep(PROBE_TIMEOUT).await;
         }
-        let requested = std::mem::take(&mut *self.asked.lock());
+        let requested = std::mem::take(&mut *self.probed.lock());
         let owned = requested
             .into_iter()
             .filter_map(|(address, (_, owner))| Some((address, owner?)));
@@ -155,9 +155,9 @@ impl L2Announcer {
     }
 
     fn handle_message(&self, message: &NeighborMessage, device: u32, mac: Mac) {
-        let (NeighborMessage::Asks { wanted: address, .. } | NeighborMessage::Claims(address)) = message;
+        let (NeighborMessage::Solicitation { wanted: address, .. } | NeighborMessage::Claims(address)) = message;
         if matches!(message, NeighborMessage::Claims(_))
-            && let Some((ports, owner)) = self.asked.lock().get_mut(address)
+            && let Some((ports, owner)) = self.probed.lock().get_mut(address)
             && ports.iter().all(|port| port.mac != mac)
         {
             *owner = Some(mac);
@@ -173,7 +173,7 @@ impl L2Announcer {
         };
         let Some(port) = port else { return };
         match message {
-            NeighborMessage::Asks { by, .. } => {
+            NeighborMessage::Solicitation { by, .. } => {
                 if let Some(packet) = frames::reply(*address, port.mac, port.source, *by, mac) {
                     self.send(*address, device, packet);
                 }

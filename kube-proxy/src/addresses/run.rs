@@ -91,12 +91,12 @@ pub async fn run(
         link: None,
         reported: BTreeSet::new(),
         held: BTreeMap::new(),
-        places: Arc::default(),
+        last_candidates: Arc::default(),
         has_buried: false,
         is_idle: false,
         failed: 0,
         unready: 0,
-        trouble: FailureLog::new(
+        failure_log: FailureLog::new(
             "determine which nodes hold the cluster's virtual IPs",
             "check that kube-apiserver is running and reachable",
         ),
@@ -182,7 +182,7 @@ struct VipAnnouncer {
     /// The addresses that this node holds, and for how many ticks it has held each.
     held: BTreeMap<IpAddr, u32>,
     /// The candidate nodes for each address, as of the last tick.
-    places: Arc<VipCandidates>,
+    last_candidates: Arc<VipCandidates>,
     /// A probe has just found a holder dead.
     has_buried: bool,
     /// There are no addresses and no leftover Leases, so the API need not be polled.
@@ -191,7 +191,7 @@ struct VipAnnouncer {
     failed: u32,
     /// Consecutive ticks on which the local API server was not ready.
     unready: u32,
-    trouble: FailureLog,
+    failure_log: FailureLog,
     wrong_setting: FailureLog,
     rival: FailureLog,
     /// Another host has used one of the addresses since the last tick.
@@ -214,7 +214,7 @@ impl VipAnnouncer {
             tracing::debug!(%error, "cannot read the state of the node's links");
         }
         let candidates = Arc::new(candidates);
-        self.places = candidates.clone();
+        self.last_candidates = candidates.clone();
         if candidates.is_empty() && self.is_idle {
             return;
         }
@@ -222,10 +222,10 @@ impl VipAnnouncer {
         self.has_buried = false;
         self.failed = if done.is_ok() { 0 } else { self.failed.saturating_add(1) };
         match done {
-            Ok(()) => self.trouble.succeeded(),
+            Ok(()) => self.failure_log.succeeded(),
             // The API is briefly unavailable during a leader change.
             Err(_) if self.failed < LOG_FAILURE_AFTER_TICKS => {}
-            Err(error) => self.trouble.failed(&error),
+            Err(error) => self.failure_log.failed(&error),
         }
         if !std::mem::take(&mut self.is_disputed) {
             self.rival.succeeded();
@@ -283,7 +283,7 @@ impl VipAnnouncer {
     /// Keeps the addresses that this node holds, and adds those of unreachable nodes that nobody else answers for.
     async fn hold_without_leases(&mut self) -> Result<(), String> {
         let is_eligible = |address: &IpAddr| {
-            let candidates = self.places.get(address);
+            let candidates = self.last_candidates.get(address);
             candidates.is_some_and(|candidates| candidates.iter().any(|candidate| candidate.node == self.node))
         };
         let mut held: BTreeSet<IpAddr> = self.held.keys().copied().filter(is_eligible).collect();
@@ -291,7 +291,7 @@ impl VipAnnouncer {
         let node_count = self.caches.nodes.list().len();
         let vacant = &self
             .stand_ins
-            .decide(&self.node, node_count, &self.places, &unreachable)
+            .decide(&self.node, node_count, &self.last_candidates, &unreachable)
             - &held;
         if let Some(link) = self.link.as_ref().filter(|_| !vacant.is_empty()) {
             let ports = self.ports(&vacant).await.map_err(|error| crate::error_chain(&error))?;
@@ -332,7 +332,10 @@ impl VipAnnouncer {
         for address in unplugged.difference(&self.unplugged) {
             tracing::warn!(%address, "cannot announce the virtual IP, because the interface to its network has no link");
         }
-        for (_, candidates) in vip_candidates.iter_mut().filter(|(address, _)| unplugged.contains(address)) {
+        for (_, candidates) in vip_candidates
+            .iter_mut()
+            .filter(|(address, _)| unplugged.contains(address))
+        {
             candidates.retain(|candidate| candidate.node != self.node);
         }
         self.unplugged = unplugged;
@@ -352,7 +355,9 @@ impl VipAnnouncer {
         if self.contest.is_next()
             && let Ok(Ok(seen)) = timeout(TICK_INTERVAL / 2, self.list()).await
         {
-            self.has_buried = self.mark_dead_holders(&self.places.clone(), &parse_leases(&seen)).await;
+            self.has_buried = self
+                .mark_dead_holders(&self.last_candidates.clone(), &parse_leases(&seen))
+                .await;
         }
         self.has_buried
     }
@@ -755,7 +760,7 @@ fn parse_leases(seen: &LeasesByName) -> LeaseSnapshot {
             leases.holders.insert(address, holder.unwrap_or_default());
         } else if let Some(node) = name.strip_prefix(NODE_LEASE_PREFIX) {
             leases
-                .signs
+                .heartbeats
                 .insert(node.to_owned(), lease.resource_version().to_owned());
             if let Some(text) = lease.annotations().get(OFF_LINK_ANNOTATION) {
                 let addresses = text.split(',').filter_map(|address| address.parse().ok());

@@ -59,7 +59,11 @@ impl StandIns {
         let is_cut_off = unreachable.len() * 2 > node_count;
         let mut addresses = BTreeSet::new();
         for (address, holder) in self.holders.iter().filter(|(_, holder)| !is_cut_off || *holder == own) {
-            let candidates = vip_candidates.get(address).into_iter().flatten().map(|candidate| &candidate.node);
+            let candidates = vip_candidates
+                .get(address)
+                .into_iter()
+                .flatten()
+                .map(|candidate| &candidate.node);
             let mut succession = std::iter::once(holder).chain(candidates.clone());
             let is_first = succession
                 .find(|node| !unreachable.contains(*node))

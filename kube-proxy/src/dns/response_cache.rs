@@ -27,7 +27,7 @@ type QueryKey = (DnsTransport, Vec<u8>);
 struct CachedDnsResponse {
     packet: Vec<u8>,
     /// Offsets of the TTL fields in the packet.
-    lives: Vec<usize>,
+    ttl_offsets: Vec<usize>,
     since: Instant,
     until: Instant,
 }
@@ -41,7 +41,7 @@ impl DnsResponseCache {
         let mut packet = kept.packet.clone();
         packet.get_mut(..2)?.copy_from_slice(question.get(..2)?);
         let age = u32::try_from(now.duration_since(kept.since).as_secs()).unwrap_or(u32::MAX);
-        for at in &kept.lives {
+        for at in &kept.ttl_offsets {
             let ttl = read_u32(&packet, *at)?.saturating_sub(age);
             packet.get_mut(*at..at + 4)?.copy_from_slice(&ttl.to_be_bytes());
         }
@@ -55,7 +55,7 @@ impl DnsResponseCache {
         };
         let kept = CachedDnsResponse {
             packet: answer.to_vec(),
-            lives,
+            ttl_offsets: lives,
             since: now,
             until: now + ttl.min(MAX_TTL),
         };

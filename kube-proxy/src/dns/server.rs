@@ -96,7 +96,7 @@ pub struct DnsServer {
     /// The source of cluster records.
     pub directory: Arc<dyn ServiceLookup>,
     /// Whether `directory` has synced.
-    pub known: CacheSyncGate,
+    pub synced: CacheSyncGate,
     /// The fallback until it has.
     pub earlier: Option<Arc<dyn ServiceLookup>>,
     pub forwarder: DnsForwarder,
@@ -145,7 +145,7 @@ impl DnsServer {
             self.metrics.record_request(DnsTransport::Udp);
             let packet = &buffer[..size];
             match self.respond(packet, DnsTransport::Udp) {
-                DnsAction::Reply(answer) if self.known.is_synced() => self.send_udp(&socket, &answer, peer).await,
+                DnsAction::Reply(answer) if self.synced.is_synced() => self.send_udp(&socket, &answer, peer).await,
                 DnsAction::Ignore => (),
                 outcome => {
                     let Ok(permit) = clients.get(peer.ip()).try_acquire_owned() else {
@@ -185,7 +185,7 @@ impl DnsServer {
     async fn resolve(&self, mut outcome: DnsAction, packet: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
         let permit = self.forwarder.try_acquire_permit();
         if matches!(outcome, DnsAction::Reply(_)) {
-            outcome = if permit.is_some() && self.known.wait_for_sync().await {
+            outcome = if permit.is_some() && self.synced.wait_for_sync().await {
                 self.respond(packet, transport)
             } else {
                 let earlier = self.earlier.as_deref().filter(|_| permit.is_some());
@@ -260,7 +260,7 @@ impl DnsServer {
             timeout(IDLE_TIMEOUT, stream.read_exact(&mut packet)).await??;
             self.metrics.record_request(DnsTransport::Tcp);
             let answer = match self.respond(&packet, DnsTransport::Tcp) {
-                DnsAction::Reply(answer) if self.known.is_synced() => Some(answer),
+                DnsAction::Reply(answer) if self.synced.is_synced() => Some(answer),
                 DnsAction::Ignore => None,
                 outcome => self.resolve(outcome, &packet, DnsTransport::Tcp).await,
             };

@@ -53,10 +53,10 @@ pub async fn run(config: Arc<Config>, caches: ProxyCaches, tables: NftTableWatch
 struct FirewallMonitor {
     judged: Option<(BTreeSet<ForeignChain>, Vec<IpNet>)>,
     /// When iptables was last run.
-    asked: Option<Instant>,
+    iptables_ran_at: Option<Instant>,
     /// When the iptables rules of host ports were last compared with the pods.
     compared: Option<Instant>,
-    told: BTreeSet<String>,
+    logged: BTreeSet<String>,
     /// Each attempt to correct them adds rules, so one that has no effect is not repeated.
     has_wide_host_ports: bool,
 }
@@ -69,7 +69,7 @@ impl FirewallMonitor {
         };
         let now = (chains, pods.to_vec());
         let is_new = self.judged.as_ref() != Some(&now);
-        let is_time = self.asked.is_none_or(|at| at.elapsed() >= POLL_INTERVAL);
+        let is_time = self.iptables_ran_at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL);
         let mut has_changed = false;
         for family in NftFamily::ALL {
             let own = filter_by_family(pods, family);
@@ -79,7 +79,7 @@ impl FirewallMonitor {
             if own.is_empty() || !may_be_there {
                 continue;
             }
-            self.asked = Some(Instant::now());
+            self.iptables_ran_at = Some(Instant::now());
             match update_iptables(family, |rules| allow_pods_script(rules, &own)).await {
                 Ok(true) => {
                     tracing::info!(family = family.name(), "allowed pod traffic in Docker's firewall");
@@ -135,14 +135,14 @@ impl FirewallMonitor {
 
     /// Logs new findings. One that was fixed is logged again if it recurs.
     fn report(&mut self, found: &[BlockingChain]) {
-        for closed in found.iter().filter(|closed| !self.told.contains(&closed.to_string())) {
+        for closed in found.iter().filter(|closed| !self.logged.contains(&closed.to_string())) {
             tracing::warn!(remedy = closed.remedy, "{closed}");
         }
-        self.told = found.iter().map(BlockingChain::to_string).collect();
+        self.logged = found.iter().map(BlockingChain::to_string).collect();
     }
 
     fn warn_once(&mut self, what: &str) {
-        if self.told.insert(what.to_owned()) {
+        if self.logged.insert(what.to_owned()) {
             tracing::warn!("{what}");
         }
     }

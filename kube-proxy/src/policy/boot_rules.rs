@@ -17,7 +17,7 @@ pub(super) struct BootRules {
     path: Option<PathBuf>,
     /// The file's current contents.
     saved: Option<String>,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl BootRules {
@@ -29,7 +29,11 @@ impl BootRules {
             "save network policy rules for the next boot",
             "check the file system of /var/lib/kube-proxy",
         );
-        Self { path, saved, trouble: failure_log }
+        Self {
+            path,
+            saved,
+            failure_log,
+        }
     }
 
     /// Loads the rules. Those left by a previous process are more precise and stay, because the kernel refuses to
@@ -53,10 +57,10 @@ impl BootRules {
         };
         match done {
             Ok(()) => {
-                self.trouble.succeeded();
+                self.failure_log.succeeded();
                 self.saved = text;
             }
-            Err(error) => self.trouble.failed(&error),
+            Err(error) => self.failure_log.failed(&error),
         }
     }
 }

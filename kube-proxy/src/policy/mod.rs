@@ -78,7 +78,7 @@ pub struct PolicySet {
     /// This node's pod CIDRs.
     pub networks: BTreeSet<IpNet>,
     /// Local pods that the plan has seen.
-    pub known: BTreeSet<IpAddr>,
+    pub local_pods: BTreeSet<IpAddr>,
     /// The namespaces that were searched for peers.
     pub reach: PeerScope,
     /// Policies that isolate their pods but allow nothing.

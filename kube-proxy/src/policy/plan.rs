@@ -54,7 +54,7 @@ pub fn plan_policies(
     let index = ClusterIndex::new(pods, namespaces, around);
     let mut set = PolicySet {
         networks: around.networks.clone(),
-        known: index
+        local_pods: index
             .local_pods
             .values()
             .flatten()

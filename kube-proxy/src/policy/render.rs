@@ -69,7 +69,13 @@ fn render_tables(policies: &PolicySet, families: &[NftFamily], exempt: &[IpAddr]
         chain(
             "forward",
             "forward",
-            &[established.clone(), new_from.clone(), new_to, itself.clone(), from.clone()],
+            &[
+                established.clone(),
+                new_from.clone(),
+                new_to,
+                itself.clone(),
+                from.clone(),
+            ],
         );
         chain("forward-ingress", "forward", &[established.clone(), itself, to]);
         let mut input = vec![established];
@@ -134,7 +140,10 @@ pub fn update(old: &PolicySet, new: &PolicySet, families: &[NftFamily]) -> Strin
             let networks = these.networks.difference(&others.networks);
             let networks = networks.map(|network| (network.addr(), network.to_string()));
             write_elements(&mut text, verb, family, NETWORKS_SET, networks);
-            let seen = these.known.difference(&others.known).map(|ip| (*ip, ip.to_string()));
+            let seen = these
+                .local_pods
+                .difference(&others.local_pods)
+                .map(|ip| (*ip, ip.to_string()));
             write_elements(&mut text, verb, family, KNOWN_PODS_SET, seen);
         }
         let pods = |set: &PolicySet| set.isolated.keys().map(|(_, ip)| *ip).collect::<BTreeSet<IpAddr>>();

@@ -251,7 +251,7 @@ fn plan_depends_on_local_pods_and_searched_namespaces() {
 fn unknown_pod_address_is_blocked_while_policies_exist() {
     let set = planned(&[policy(json!({}))]);
     assert_eq!(
-        (set.networks, set.known),
+        (set.networks, set.local_pods),
         (topology().networks, ["10.244.1.2".parse().unwrap()].into())
     );
     assert_eq!(planned(&[]), PolicySet::default());

@@ -113,7 +113,7 @@ struct DnsTestNetwork {
     pod: NetnsHost,
     resolver: NetnsHost,
     /// Whether the caches have synced.
-    known: watch::Sender<bool>,
+    synced: watch::Sender<bool>,
     shutdown: Shutdown,
     _files: tempfile::TempDir,
 }
@@ -121,7 +121,7 @@ struct DnsTestNetwork {
 impl DnsTestNetwork {
     fn new() -> Self {
         let net = Self::unsynced();
-        net.known.send_replace(true);
+        net.synced.send_replace(true);
         net
     }
 
@@ -143,7 +143,7 @@ impl DnsTestNetwork {
             node,
             pod,
             resolver,
-            known: is_synced,
+            synced: is_synced,
             shutdown,
             _files: files,
         }
@@ -187,7 +187,7 @@ fn serve(node: &NetnsHost, resolv_conf: PathBuf, is_synced: watch::Receiver<bool
         let server = DnsServer {
             zone: ClusterZone::new("cluster.local", own.clone(), 1).unwrap(),
             directory: Arc::new(FakeServices),
-            known: CacheSyncGate::new(is_synced),
+            synced: CacheSyncGate::new(is_synced),
             earlier: None,
             forwarder: DnsForwarder::new(resolv_conf, 53, own),
             metrics: DnsMetrics::new(&prometheus::Registry::new()).unwrap(),
@@ -231,7 +231,7 @@ fn query_waits_for_cache_sync() {
         ["192.0.2.77"],
         "others' names need no cluster"
     );
-    let is_synced = net.known.clone();
+    let is_synced = net.synced.clone();
     let later = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(300));
         is_synced.send_replace(true);

@@ -121,20 +121,20 @@ const FLAGS: &[(&str, &str, FlagSyntax)] = &[
 
 #[derive(Clone, Debug, Default)]
 pub struct OverrideFlags {
-    given: Vec<(&'static str, Value)>,
+    values: Vec<(&'static str, Value)>,
     /// Flags that were given but have no effect.
-    vain: Vec<String>,
+    ignored: Vec<String>,
 }
 
 impl OverrideFlags {
     pub(super) fn apply_to(&self, document: &mut Map<String, Value>) {
-        for (key, value) in &self.given {
+        for (key, value) in &self.values {
             set_key(document, key, value.clone());
         }
     }
 
     pub(super) fn ignored_flags(&self) -> impl Iterator<Item = String> {
-        self.vain.iter().cloned()
+        self.ignored.iter().cloned()
     }
 }
 
@@ -174,8 +174,8 @@ impl clap::FromArgMatches for OverrideFlags {
         for (flag, key, _) in FLAGS {
             let values = matches.get_many::<Value>(flag).into_iter().flatten().cloned();
             match values.reduce(merge_repeated) {
-                Some(_) if key.is_empty() => self.vain.push(format!("--{flag}")),
-                Some(value) => self.given.push((key, value)),
+                Some(_) if key.is_empty() => self.ignored.push(format!("--{flag}")),
+                Some(value) => self.values.push((key, value)),
                 None => {}
             }
         }

@@ -32,7 +32,7 @@ pub(crate) struct DbusMessage {
 pub(crate) enum DbusArgument<'a> {
     Text(&'a str),
     Number(i32),
-    Truth(bool),
+    Bool(bool),
     /// Properties of a systemd unit.
     Properties(&'a [UnitProperty]),
     /// An empty list of auxiliary units.
@@ -43,8 +43,8 @@ pub(crate) type UnitProperty = (&'static str, UnitPropertyValue);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum UnitPropertyValue {
-    Truth(bool),
-    Large(u64),
+    Bool(bool),
+    U64(u64),
     Text(String),
     Texts(Vec<String>),
 }
@@ -94,18 +94,18 @@ fn write_property(bytes: &mut Vec<u8>, (name, value): &UnitProperty) {
     pad(bytes, 8);
     write_string(bytes, name);
     let signature: &[u8] = match value {
-        UnitPropertyValue::Truth(_) => b"\x01b\0",
-        UnitPropertyValue::Large(_) => b"\x01t\0",
+        UnitPropertyValue::Bool(_) => b"\x01b\0",
+        UnitPropertyValue::U64(_) => b"\x01t\0",
         UnitPropertyValue::Text(_) => b"\x01s\0",
         UnitPropertyValue::Texts(_) => b"\x02as\0",
     };
     bytes.extend(signature);
     match value {
-        UnitPropertyValue::Truth(value) => {
+        UnitPropertyValue::Bool(value) => {
             pad(bytes, 4);
             bytes.extend(u32::from(*value).to_le_bytes());
         }
-        UnitPropertyValue::Large(value) => {
+        UnitPropertyValue::U64(value) => {
             pad(bytes, 8);
             bytes.extend(value.to_le_bytes());
         }
@@ -136,7 +136,7 @@ impl DbusMessage {
                     pad(&mut call.body, 4);
                     call.body.extend(value.to_le_bytes());
                 }
-                DbusArgument::Truth(value) => {
+                DbusArgument::Bool(value) => {
                     call.signature.push('b');
                     pad(&mut call.body, 4);
                     call.body.extend(u32::from(*value).to_le_bytes());
@@ -386,8 +386,8 @@ mod tests {
     #[test]
     fn properties_are_aligned_by_type() {
         let properties = [
-            ("A", UnitPropertyValue::Truth(true)),
-            ("B", UnitPropertyValue::Large(5)),
+            ("A", UnitPropertyValue::Bool(true)),
+            ("B", UnitPropertyValue::U64(5)),
             ("C", UnitPropertyValue::Texts(vec!["x".into()])),
         ];
         let call = DbusMessage::call(

@@ -119,7 +119,10 @@ mod tests {
             checkpoint.available_devices(&owner("1", "main"), "r", all(), &inits),
             ["b", "c"]
         );
-        assert_eq!(checkpoint.available_devices(&owner("3", "main"), "r", all(), &inits), ["c"]);
+        assert_eq!(
+            checkpoint.available_devices(&owner("3", "main"), "r", all(), &inits),
+            ["c"]
+        );
         assert_eq!(
             checkpoint
                 .available_devices(&owner("3", "main"), "other", all(), &inits)

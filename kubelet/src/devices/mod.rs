@@ -76,7 +76,7 @@ struct DeviceState {
 pub struct DeviceManager {
     directory: PathBuf,
     plugins: Mutex<BTreeMap<String, DevicePlugin>>,
-    given: Mutex<DeviceCheckpoint>,
+    checkpoint: Mutex<DeviceCheckpoint>,
     /// Serializes the allocations of each resource, so that a plugin that hangs delays no other.
     resource_locks: KeyedSemaphore<String>,
     changed: watch::Sender<()>,
@@ -89,7 +89,7 @@ impl DeviceManager {
         let mut checkpoint = state_file::read(&directory.join(CHECKPOINT_FILE));
         upstream_checkpoint::import(&directory, &mut checkpoint);
         Self {
-            given: Mutex::new(checkpoint),
+            checkpoint: Mutex::new(checkpoint),
             directory,
             plugins: Mutex::default(),
             resource_locks: KeyedSemaphore::default(),
@@ -168,7 +168,7 @@ impl DeviceManager {
         let mut all = Vec::new();
         for name in limits.into_iter().flat_map(BTreeMap::keys) {
             let count = usize::try_from(units(limits, name).unwrap_or(0)).unwrap_or(0);
-            let has_plugin = self.given.lock().resources.contains(name);
+            let has_plugin = self.checkpoint.lock().resources.contains(name);
             let is_claimed = crate::dra::extended::mappings(pod)
                 .iter()
                 .any(|it| it.resource_name == *name);
@@ -197,7 +197,7 @@ impl DeviceManager {
             resource: name.to_owned(),
             status: Box::new(status),
         };
-        let had = self.given.lock().get(&owner, name).cloned();
+        let had = self.checkpoint.lock().get(&owner, name).cloned();
         let grant = match had {
             Some(grant) => grant,
             None => {
@@ -220,8 +220,10 @@ impl DeviceManager {
                     }],
                 };
                 let response: AllocateResponse = socket.call(method::ALLOCATE, request).await.map_err(refused)?;
-                let grant =
-                    DeviceAllocation::new(ids, &response.container_responses.into_iter().next().unwrap_or_default());
+                let grant = DeviceAllocation::new(
+                    ids,
+                    &response.container_responses.into_iter().next().unwrap_or_default(),
+                );
                 self.update_checkpoint(|checkpoint| checkpoint.insert(owner, name, grant.clone()));
                 grant
             }
@@ -232,7 +234,7 @@ impl DeviceManager {
     /// The devices with a known NUMA node. Those of the pod `uid` count as free.
     pub(crate) fn numa_devices(&self, uid: &str) -> Vec<NumaDevice> {
         let plugins = self.plugins.lock();
-        let checkpoint = self.given.lock();
+        let checkpoint = self.checkpoint.lock();
         let mut all = Vec::new();
         for (resource, plugin) in plugins.iter() {
             let taken = checkpoint.held_by_other_pods(uid, resource);
@@ -270,13 +272,13 @@ impl DeviceManager {
         let plugins = self.plugins.lock();
         let devices = plugins.get(name).into_iter().flat_map(|plugin| &plugin.devices);
         let healthy = devices.filter(|(_, state)| state.is_usable).map(|(id, _)| id.clone());
-        self.given.lock().available_devices(owner, name, healthy, &inits)
+        self.checkpoint.lock().available_devices(owner, name, healthy, &inits)
     }
 
     /// The entries of a container's `allocatedResourcesStatus` for its devices.
     pub(crate) fn container_health(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
         let plugins = self.plugins.lock();
-        let checkpoint = self.given.lock();
+        let checkpoint = self.checkpoint.lock();
         let status = |(resource, grant): (&String, &DeviceAllocation)| {
             let health = |id: &String| {
                 let health = match plugins
@@ -303,14 +305,14 @@ impl DeviceManager {
 
     /// Releases the devices of pods for which `keeps` is false.
     pub(crate) fn retain_pods(&self, keeps: impl Fn(&str) -> bool) {
-        let mut checkpoint = self.given.lock();
+        let mut checkpoint = self.checkpoint.lock();
         if checkpoint.retain(keeps) {
             self.write_checkpoint(&checkpoint);
         }
     }
 
     fn update_checkpoint(&self, change: impl FnOnce(&mut DeviceCheckpoint)) {
-        let mut checkpoint = self.given.lock();
+        let mut checkpoint = self.checkpoint.lock();
         change(&mut checkpoint);
         self.write_checkpoint(&checkpoint);
     }
@@ -388,7 +390,10 @@ async fn preferred_allocation(socket: &PluginClient, free: &[String], count: usi
 
 /// Adds device settings to a container's configuration. The pod's own environment variables come later and take
 /// precedence.
-pub(crate) fn apply_to_container_config(config: &mut cri::ContainerConfig, allocations: Vec<ContainerAllocateResponse>) {
+pub(crate) fn apply_to_container_config(
+    config: &mut cri::ContainerConfig,
+    allocations: Vec<ContainerAllocateResponse>,
+) {
     for needs in allocations {
         let envs = needs.envs.into_iter().map(|(key, value)| cri::KeyValue { key, value });
         config.envs.splice(0..0, envs);

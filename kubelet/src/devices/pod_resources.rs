@@ -51,7 +51,7 @@ fn device_entries(resource: &str, id: &str, topology: Option<&device_plugin::Top
 impl DeviceManager {
     fn container_devices(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
         let plugins = self.plugins.lock();
-        let checkpoint = self.given.lock();
+        let checkpoint = self.checkpoint.lock();
         let devices = checkpoint.for_container(uid, container).flat_map(|(resource, grant)| {
             let states = plugins.get(resource).map(|plugin| &plugin.devices);
             grant.ids.iter().flat_map(move |id| {

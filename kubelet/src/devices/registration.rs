@@ -86,7 +86,7 @@ impl DeviceManager {
             devices: BTreeMap::new(),
             gone: None,
         };
-        if !self.given.lock().resources.contains(&name) {
+        if !self.checkpoint.lock().resources.contains(&name) {
             self.update_checkpoint(|checkpoint| {
                 checkpoint.resources.insert(name.clone());
             });

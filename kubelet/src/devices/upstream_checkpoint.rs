@@ -85,7 +85,7 @@ mod tests {
                 "DeviceIDs": {"0": ["a"], "1": ["a", "b"]}, "AllocResp": "CgYKAUESATE="}],
                 "RegisteredDevices": {"example.com/gpu": ["a", "b", "c"]}}, "Checksum": 1}"#,
         )?;
-        let checkpoint = DeviceManager::new(root.path()).given.into_inner();
+        let checkpoint = DeviceManager::new(root.path()).checkpoint.into_inner();
         let healthy = ["a", "b", "c"].map(String::from).into_iter();
         let owner = ("new".to_owned(), "main".to_owned());
         assert_eq!(

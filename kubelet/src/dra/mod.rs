@@ -96,24 +96,24 @@ impl DraManager {
         let mut claims: Vec<_> = claim::entries(pod)
             .map(|entry| PodClaimRef::resolve(pod, entry))
             .collect();
-        claims.extend(extended::claim_name(pod).cloned().map(PodClaimRef::Made));
+        claims.extend(extended::claim_name(pod).cloned().map(PodClaimRef::Generated));
         let mut wanted = Vec::new();
         for named in claims {
             let name = match &named {
                 PodClaimRef::None => continue,
-                PodClaimRef::Awaited => {
+                PodClaimRef::Pending => {
                     return Err(DraError::Claim(format!(
                         "pod \"{}\": ResourceClaim not created yet",
                         pod.key()
                     )));
                 }
-                PodClaimRef::Given(name) | PodClaimRef::Made(name) => name,
+                PodClaimRef::Named(name) | PodClaimRef::Generated(name) => name,
             };
             let found = cluster.resource_claim(pod.namespace(), name).await;
             let found = found.map_err(|error| DraError::Cluster(name.clone(), error))?;
             let found =
                 found.ok_or_else(|| DraError::Claim(format!("resourceclaims.resource.k8s.io {name:?} not found")))?;
-            if matches!(named, PodClaimRef::Made(_)) && !claim::is_generated_for(&found, pod.uid()) {
+            if matches!(named, PodClaimRef::Generated(_)) && !claim::is_generated_for(&found, pod.uid()) {
                 let claim = found.key();
                 let pod = pod.key();
                 return Err(DraError::Claim(format!(

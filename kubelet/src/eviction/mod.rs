@@ -72,7 +72,7 @@ pub struct EvictionManager {
 
 /// The image file system's mount point, and whether it is separate from the kubelet's.
 struct ImageFsLocation {
-    place: PathBuf,
+    path: PathBuf,
     is_dedicated: bool,
 }
 
@@ -130,14 +130,14 @@ impl EvictionManager {
         let path = self.meter.runtime.image_fs_path().await?;
         Some(ImageFsLocation {
             is_dedicated: stats::on_different_file_systems(&path, &self.meter.root),
-            place: path,
+            path,
         })
     }
 
     async fn observe(&self, images: Option<&ImageFsLocation>) -> SignalObservations {
         let cgroups = self.meter.cgroups.clone();
         let root = self.meter.root.clone();
-        let images = images.map(|images| images.place.clone());
+        let images = images.map(|images| images.path.clone());
         let pods_memory = self.pods_memory;
         let look = move || {
             let amount = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
@@ -157,7 +157,10 @@ impl EvictionManager {
                 all.insert(EvictionSignal::AllocatableMemory, observation(left, limit));
             }
             let (max_pids, now) = machine::tasks();
-            all.insert(EvictionSignal::Pids, observation(max_pids.saturating_sub(now), max_pids));
+            all.insert(
+                EvictionSignal::Pids,
+                observation(max_pids.saturating_sub(now), max_pids),
+            );
             let file_systems = [
                 (Some(root), EvictionSignal::NodeFs, EvictionSignal::NodeFsInodes),
                 (images, EvictionSignal::ImageFs, EvictionSignal::ImageFsInodes),
@@ -230,8 +233,7 @@ impl EvictionManager {
         } else {
             self.meter.collect(StatsDetail::CpuAndMemory).await?
         };
-        let uses: Vec<Option<PodEvictionUsage>> =
-            pods.iter().map(|pod| pod_usage(pod, &stats, is_dedicated)).collect();
+        let uses: Vec<Option<PodEvictionUsage>> = pods.iter().map(|pod| pod_usage(pod, &stats, is_dedicated)).collect();
         let candidates: Vec<EvictionCandidate<'_>> = pods
             .iter()
             .map(AsRef::as_ref)

@@ -41,6 +41,9 @@ mod tests {
         };
         assert_eq!(first_error(&[Ok(())]), Ok(()));
         assert_eq!(first_error(&[Ok(()), Err("a")]), Err("a".to_owned()));
-        assert_eq!(first_error(&[Err("a"), Ok(()), Err("b")]), Err("a (and 1 more)".to_owned()));
+        assert_eq!(
+            first_error(&[Err("a"), Ok(()), Err("b")]),
+            Err("a (and 1 more)".to_owned())
+        );
     }
 }

@@ -42,7 +42,7 @@ struct UnusedImage {
     first_seen: Timestamp,
 }
 
-/// Takes the next image to remove, least recently used first. `bytes_to_free` is the number of bytes still to free.
+/// Takes the next image to remove, least recently used first. `excess` is the number of bytes still to free.
 fn take_next(
     unused: &mut Vec<UnusedImage>,
     excess: u64,
@@ -129,7 +129,7 @@ impl ImageGcManager {
         self.remove(store, unused, u64::MAX).await.map(drop)
     }
 
-    /// Removes images until `bytes_to_free` bytes are freed, skipping those that fail. Returns the bytes freed.
+    /// Removes images until `excess` bytes are freed, skipping those that fail. Returns the bytes freed.
     async fn remove(&self, store: &ImageGcDeps, mut unused: Vec<UnusedImage>, excess: u64) -> anyhow::Result<u64> {
         let (mut freed, mut failures) = (0_u64, ErrorCollector::default());
         let now = monotonic_now();

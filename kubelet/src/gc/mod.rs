@@ -64,7 +64,7 @@ pub struct GcTargets {
 
 pub struct GarbageCollector {
     pods: Arc<PodWorkers>,
-    places: Arc<GcTargets>,
+    targets: Arc<GcTargets>,
     removals: KeyedSemaphore<String>,
     store: ImageGcDeps,
     images: Mutex<ImageGcManager>,
@@ -82,7 +82,7 @@ impl GarbageCollector {
         let (runtime, volumes) = (targets.runtime.clone(), targets.volumes.clone());
         Arc::new(Self {
             pods,
-            places: Arc::new(targets),
+            targets: Arc::new(targets),
             removals: KeyedSemaphore::default(),
             store: ImageGcDeps {
                 runtime,
@@ -133,7 +133,7 @@ impl GarbageCollector {
 
     /// Under disk pressure, removes all dispensable dead containers and unused images.
     pub async fn reclaim_all(&self) -> anyhow::Result<()> {
-        let containers = self.places.runtime.list_containers(None).await?;
+        let containers = self.targets.runtime.list_containers(None).await?;
         let over = self.pods.list().into_iter().filter(|pod| is_terminal(pod));
         let over: BTreeSet<String> = over.filter_map(|pod| pod.metadata.uid.clone()).collect();
         let removals = dispensable_containers(&containers, &over)
@@ -149,7 +149,7 @@ impl GarbageCollector {
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
-        (id.to_owned(), Box::pin(work(self.places.clone())))
+        (id.to_owned(), Box::pin(work(self.targets.clone())))
     }
 
     /// Removes a dead container, and its log first, which could not be found afterwards.
@@ -181,7 +181,7 @@ impl GarbageCollector {
     }
 
     async fn collect_pods(&self) -> anyhow::Result<()> {
-        let Self { pods, places: targets, .. } = self;
+        let Self { pods, targets, .. } = self;
         let (sandboxes, containers) = tokio::try_join!(
             targets.runtime.list_sandboxes(None),
             targets.runtime.list_containers(None)
@@ -244,9 +244,11 @@ impl GarbageCollector {
             }));
         }
         for uid in directories.into_iter().filter(is_gone) {
-            removals.push(self.removal(&format!("the volumes of pod {uid}"), |targets| async move {
-                Ok(targets.volumes.tear_down(&uid).await?)
-            }));
+            removals.push(
+                self.removal(&format!("the volumes of pod {uid}"), |targets| async move {
+                    Ok(targets.volumes.tear_down(&uid).await?)
+                }),
+            );
         }
         for (uid, path) in cgroups.into_iter().filter(|(uid, _)| is_gone(uid)) {
             tracing::info!(uid, "removing the cgroup of a deleted pod");

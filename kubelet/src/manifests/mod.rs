@@ -37,12 +37,12 @@ struct LoadedManifest {
 
 /// Watches manifest paths, each a directory or a single file.
 pub struct StaticPodSource {
-    places: Vec<(PathBuf, ManifestOrigin)>,
+    sources: Vec<(PathBuf, ManifestOrigin)>,
     node: String,
     files: BTreeMap<PathBuf, LoadedManifest>,
     /// The file that defines each pod.
     chosen: BTreeMap<StaticPodKey, PathBuf>,
-    trouble: FailureLog,
+    failure_log: FailureLog,
     copies: FailureLog,
 }
 
@@ -50,12 +50,13 @@ impl StaticPodSource {
     /// `own` is the static pod path, and `of_url` the cached response of the URL.
     pub fn new(own: Option<&Path>, of_url: Option<&Path>, node: &str) -> Self {
         let sources = [(own, ManifestOrigin::File), (of_url, ManifestOrigin::Url)];
-        let sources = sources.map(|(source_path, origin)| source_path.map(|source_path| (source_path.to_path_buf(), origin)));
+        let sources =
+            sources.map(|(source_path, origin)| source_path.map(|source_path| (source_path.to_path_buf(), origin)));
         Self {
-            places: sources.into_iter().flatten().collect(),
+            sources: sources.into_iter().flatten().collect(),
             node: node.to_owned(),
             files: BTreeMap::new(),
-            trouble: FailureLog::new(
+            failure_log: FailureLog::new(
                 "read static pod manifests; pods that already run are not affected",
                 "fix the file named in the error",
             ),
@@ -102,17 +103,17 @@ impl StaticPodSource {
     /// Rereads changed files and returns the desired pods.
     fn scan(mut self) -> (Self, BTreeMap<StaticPodKey, Arc<Pod>>) {
         let mut problems = Vec::new();
-        for (source_path, origin) in self.places.clone() {
+        for (source_path, origin) in self.sources.clone() {
             match list(&source_path) {
                 Ok(listed) => problems.extend(self.read(&source_path, origin, listed)),
                 Err(error) => problems.push(format!("{}: {error}", source_path.display())),
             }
         }
         if problems.is_empty() {
-            self.trouble.succeeded();
+            self.failure_log.succeeded();
         }
         for problem in problems {
-            self.trouble.failed(&problem);
+            self.failure_log.failed(&problem);
         }
         let mut found: BTreeMap<StaticPodKey, Vec<(&PathBuf, &Arc<Pod>)>> = BTreeMap::new();
         for (path, file) in &self.files {

@@ -49,14 +49,14 @@ pub(crate) struct NodeStatusReporter {
     pub machine: MachineCapacity,
     pub pressures: watch::Receiver<BTreeSet<PressureCondition>>,
     /// Whether the node is shutting down.
-    pub ends: watch::Receiver<bool>,
+    pub is_shutting_down: watch::Receiver<bool>,
     /// CSI volumes in use, by their names in the node status.
     pub volumes: watch::Receiver<BTreeSet<String>>,
     pub network_ready: watch::Sender<bool>,
     /// Publishes the runtime's features.
     pub features: watch::Sender<Option<RuntimeFeatures>>,
     /// Publishes the Node, whose labels and taints admission uses.
-    pub known: watch::Sender<Arc<Node>>,
+    pub observed_node: watch::Sender<Arc<Node>>,
     pub recorder: EventRecorder,
     pub metrics: Arc<Metrics>,
     pub devices: Arc<DeviceManager>,
@@ -112,7 +112,7 @@ impl NodeStatusReporter {
             }
             let wanted = self.build_node(&state).await;
             // Static pods are admitted against it before the node is registered.
-            self.known.send_replace(Arc::new(wanted.clone()));
+            self.observed_node.send_replace(Arc::new(wanted.clone()));
             let outcome = match api.create(&wanted).await {
                 Err(error) if error.is_already_exists() => self.adopt(wanted).await,
                 other => other,
@@ -120,7 +120,7 @@ impl NodeStatusReporter {
             match outcome {
                 Ok(node) => {
                     tracing::info!(node = node.name(), "registered");
-                    self.known.send_replace(Arc::new(node.clone()));
+                    self.observed_node.send_replace(Arc::new(node.clone()));
                     return Some(node);
                 }
                 // A new cluster is waiting for its first node, so retry quickly while the API server starts.
@@ -182,7 +182,7 @@ impl NodeStatusReporter {
             ..Default::default()
         };
         let failure_log = FailureLog::new("report the node's status", API_REMEDY);
-        let (mut pressures, mut ends) = (self.pressures.clone(), self.ends.clone());
+        let (mut pressures, mut ends) = (self.pressures.clone(), self.is_shutting_down.clone());
         let (mut volumes, mut devices) = (self.volumes.clone(), self.devices.changes());
         let mut silence = RuntimeOutage::default();
         loop {
@@ -226,7 +226,7 @@ impl NodeStatusReporter {
         };
         if is_exhausted {
             self.metrics.budgets_exhausted.with_label_values(&["nodes"]).inc();
-            let node = self.known.borrow().clone();
+            let node = self.observed_node.borrow().clone();
             self.recorder.event(
                 node.as_ref(),
                 EventType::Warning,
@@ -281,7 +281,7 @@ impl NodeStatusReporter {
                 written
             }
         };
-        self.known.send_replace(Arc::new(node));
+        self.observed_node.send_replace(Arc::new(node));
         Ok(write)
     }
 
@@ -382,7 +382,11 @@ impl NodeStatusReporter {
             type_: kind.to_owned(),
             address,
         };
-        let ips = address::node_ips(&settings.node_ip.to_string(), settings.second_ip, &self.known.borrow());
+        let ips = address::node_ips(
+            &settings.node_ip.to_string(),
+            settings.second_ip,
+            &self.observed_node.borrow(),
+        );
         let ips = ips.into_iter().map(|ip| address("InternalIP", ip));
         let addresses = ips.chain([address("Hostname", settings.node_name.clone())]).collect();
         let endpoint = DaemonEndpoint {
@@ -428,7 +432,11 @@ impl NodeStatusReporter {
                 .into_iter()
                 .filter(|text| !text.is_empty())
                 .chain(self.relist.healthy().err())
-                .chain(self.ends.borrow().then(|| "node is shutting down".to_owned()))
+                .chain(
+                    self.is_shutting_down
+                        .borrow()
+                        .then(|| "node is shutting down".to_owned()),
+                )
                 .collect(),
         }
     }

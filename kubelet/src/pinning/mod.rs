@@ -49,7 +49,7 @@ pub struct PinningManager {
     file: PathBuf,
     assignments: watch::Sender<Assignments>,
     /// Held from planning a pod until its devices are allocated.
-    pub(crate) turn: tokio::sync::Mutex<()>,
+    pub(crate) planning_lock: tokio::sync::Mutex<()>,
 }
 
 fn is_eligible(pod: &Pod) -> bool {

@@ -114,7 +114,7 @@ impl PinningPlanner {
             if cpus.len() < count || takes_all {
                 return Err(PinningError::Insufficient(name.clone()));
             }
-            let exits = matches!(lifetime, ContainerLifetime::InItsTurn);
+            let exits = matches!(lifetime, ContainerLifetime::Init);
             if exits {
                 reusable.extend(&cpus);
             } else {
@@ -166,9 +166,9 @@ impl PinningPlanner {
             let mut by_nodes: BTreeMap<&NumaSet, Vec<_>> = BTreeMap::new();
             for it in containers {
                 let lifetime = if it.exits {
-                    ContainerLifetime::InItsTurn
+                    ContainerLifetime::Init
                 } else {
-                    ContainerLifetime::FromItsTurn
+                    ContainerLifetime::Sidecar
                 };
                 by_nodes.entry(&it.nodes).or_default().push((lifetime, &it.memory));
             }

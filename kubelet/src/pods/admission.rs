@@ -30,7 +30,7 @@ pub struct PodAdmitter {
     pub features: watch::Receiver<Option<RuntimeFeatures>>,
     pub pressures: watch::Receiver<BTreeSet<PressureCondition>>,
     /// Whether the node is shutting down.
-    pub ends: watch::Receiver<bool>,
+    pub is_shutting_down: watch::Receiver<bool>,
 }
 
 impl PodAdmitter {
@@ -43,7 +43,7 @@ impl PodAdmitter {
             allocatable: &allocatable,
             features: &features,
             pressures: &pressures,
-            ends: *self.ends.borrow(),
+            is_shutting_down: *self.is_shutting_down.borrow(),
             apparmor: self.node.apparmor,
             sysctls: &self.node.sysctls,
         };

@@ -209,7 +209,7 @@ fn is_rejected(spec: &Value) -> bool {
         allocatable: &allocatable,
         features: &features,
         pressures: &Default::default(),
-        ends: false,
+        is_shutting_down: false,
         apparmor: false,
         sysctls: &[],
     };

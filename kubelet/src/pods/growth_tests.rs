@@ -29,7 +29,7 @@ fn rejection(pod: &Pod, others: &[Pod]) -> Option<String> {
         allocatable: &[("cpu".to_owned(), api::meta::Quantity("1M".into()))].into(),
         features: &Default::default(),
         pressures: &Default::default(),
-        ends: false,
+        is_shutting_down: false,
         apparmor: true,
         sysctls: &[],
     };

@@ -10,7 +10,11 @@ pub(crate) async fn run(target: &ProbeTarget, hook: &LifecycleHandler) -> Result
     if let Some(action) = &hook.exec {
         let command = action.command.clone().unwrap_or_default();
         let exec_error = |error: HandlerError| failed(format!("Exec lifecycle hook ({command:?}) failed: {error}"));
-        target.exec(action, Duration::ZERO).await.map(|_| ()).map_err(exec_error)
+        target
+            .exec(action, Duration::ZERO)
+            .await
+            .map(|_| ())
+            .map_err(exec_error)
     } else if let Some(action) = &hook.http_get {
         // The response status is ignored.
         target.get(action, LONG).await.map(|_| ())

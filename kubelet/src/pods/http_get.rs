@@ -257,7 +257,9 @@ mod tests {
             ("HTTP://other:81", "http://other:81/"),
             ("//[fd00::1]:82/x", "http://[fd00::1]:82/x"),
         ] {
-            let found = probe_url.resolve_redirect(location).map(|(probe_url, _)| probe_url.to_string());
+            let found = probe_url
+                .resolve_redirect(location)
+                .map(|(probe_url, _)| probe_url.to_string());
             assert_eq!(found.as_deref(), Some(expected), "{location}");
         }
     }

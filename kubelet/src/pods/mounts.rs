@@ -136,7 +136,11 @@ impl PodWorker {
 }
 
 /// The container's raw block devices. Blocks if a volume does not respond.
-pub(super) fn devices(pod: &Pod, container: &Container, volume_paths: &VolumePaths) -> anyhow::Result<Vec<cri::Device>> {
+pub(super) fn devices(
+    pod: &Pod,
+    container: &Container,
+    volume_paths: &VolumePaths,
+) -> anyhow::Result<Vec<cri::Device>> {
     let devices = container.volume_devices.iter().flatten();
     devices
         .map(|device| {

@@ -272,12 +272,19 @@ fn initial_state(pod: &Pod, seen: &Seen, kind: ProbeKind) -> Option<bool> {
             .iter()
             .chain(&status.init_container_statuses)
             .flatten();
-        all.find(|reported| reported.container_id.as_deref().is_some_and(|id| id.ends_with(&seen.id)))
+        all.find(|reported| {
+            reported
+                .container_id
+                .as_deref()
+                .is_some_and(|id| id.ends_with(&seen.id))
+        })
     });
     match kind {
         ProbeKind::Liveness => Some(true),
         ProbeKind::Readiness => Some(reported.is_some_and(|reported| reported.ready)),
-        ProbeKind::Startup => reported.and_then(|reported| reported.started).filter(|started| *started),
+        ProbeKind::Startup => reported
+            .and_then(|reported| reported.started)
+            .filter(|started| *started),
     }
 }
 

@@ -41,7 +41,7 @@ impl PodWorker {
         match self.try_create_sandbox(attempt).await {
             Ok(()) => {
                 self.failures = 0;
-                self.trouble.succeeded();
+                self.failure_log.succeeded();
                 self.retry_at.remove("");
             }
             Err((reason, message)) => {

@@ -46,7 +46,7 @@ pub(super) enum PodStageEvent {
     /// Its object is deleted or being deleted.
     Deleted,
     /// Admitted.
-    LetIn,
+    Admitted,
     /// Rejected at admission.
     Refused(PodFailure),
     Done,
@@ -73,7 +73,7 @@ impl PodStage {
         use PodStage::{Arriving, Cleared, Ending, Gone, Running};
         use PodStageEvent as E;
         match (self, event) {
-            (Arriving, E::LetIn) => Running,
+            (Arriving, E::Admitted) => Running,
             (Arriving, E::Refused(failure)) => Ending(TerminationCause::Refused(failure)),
             (Running, E::Done) => Ending(TerminationCause::Done),
             (Running, E::Overdue(failure)) => Ending(TerminationCause::Overdue(failure)),
@@ -151,7 +151,7 @@ mod tests {
         let events = [
             PodStageEvent::Wanted,
             PodStageEvent::Deleted,
-            PodStageEvent::LetIn,
+            PodStageEvent::Admitted,
             PodStageEvent::Refused(failure("NodePorts")),
             PodStageEvent::Done,
             PodStageEvent::Overdue(failure("DeadlineExceeded")),

@@ -135,7 +135,9 @@ impl PodWorker {
             .volume_paths(container)
             .await
             .map_err(|error| config_error(&error))?;
-        let images = self.image_volumes(container, &sandbox_config, &mut volume_paths).await?;
+        let images = self
+            .image_volumes(container, &sandbox_config, &mut volume_paths)
+            .await?;
         let cluster = self.deps.cluster.clone();
         let env = env::resolve(cluster.as_ref(), &self.pod, container, &facts, &volume_paths).await;
         let env = env.map_err(|error| self.start_failed(container, CONFIG_ERROR, &error))?;
@@ -215,7 +217,9 @@ impl PodWorker {
         let node = self.deps.cluster.node();
         let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
         let runtime = info.map_or("", |info| info.container_runtime_version.as_str());
-        let resolved = allocations.into_iter().map(|needs| self.deps.cdi.resolve(needs, runtime));
+        let resolved = allocations
+            .into_iter()
+            .map(|needs| self.deps.cdi.resolve(needs, runtime));
         let resolved: Vec<_> = resolved.collect::<Result<_, _>>()?;
         // Such a runtime would start the container without the device.
         if let Some(device) = resolved.iter().find_map(|needs| needs.cdi_devices.first())

@@ -167,7 +167,11 @@ mod tests {
             let status = pod.status.as_ref()?;
             with_readiness(pod, status, board, now)
         };
-        assert_eq!(readiness(&pod, &board(Some(true))), None, "what has no probe stays as it is");
+        assert_eq!(
+            readiness(&pod, &board(Some(true))),
+            None,
+            "what has no probe stays as it is"
+        );
         pod.status = readiness(&pod, &board(None));
         let status = pod.status.clone().unwrap_or_default();
         let shown: Vec<bool> = status.container_statuses.iter().flatten().map(|it| it.ready).collect();

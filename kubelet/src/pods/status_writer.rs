@@ -58,7 +58,7 @@ pub struct PodStatusWriter {
     /// UIDs of recently deleted pods. Their workers still report, and reading such a pod would be denied.
     deleted: Mutex<VecDeque<String>>,
     wake: Notify,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl Default for PodStatusWriter {
@@ -67,7 +67,7 @@ impl Default for PodStatusWriter {
             pods: Mutex::default(),
             deleted: Mutex::default(),
             wake: Notify::new(),
-            trouble: FailureLog::new("write the status of pods", API_REMEDY),
+            failure_log: FailureLog::new("write the status of pods", API_REMEDY),
         }
     }
 }
@@ -237,7 +237,7 @@ impl PodStatusWriter {
         );
         match result {
             Ok(()) => {
-                self.trouble.succeeded();
+                self.failure_log.succeeded();
                 for waiter in update.waiting {
                     // The worker may have stopped waiting.
                     let _ = waiter.send(());
@@ -250,7 +250,7 @@ impl PodStatusWriter {
                 cluster.event(pod, EventKind::Warning, "FailedStatusUpdate", &message);
             }
             Err(ClusterApiError::Refused(_) | ClusterApiError::Conflict(_)) => {}
-            Err(error) => self.trouble.failed(&error),
+            Err(error) => self.failure_log.failed(&error),
         }
         match &mut entry.next {
             Some(newer) => newer.waiting.extend(update.waiting),

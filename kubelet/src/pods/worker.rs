@@ -56,7 +56,7 @@ pub(super) struct PodWorker {
     pub(super) in_force: resize::AppliedResources,
     pub(super) resizing: resize::ResizeProgress,
     /// Logs sync errors.
-    pub(super) trouble: FailureLog,
+    pub(super) failure_log: FailureLog,
     pub(super) updates: watch::Receiver<PodUpdate>,
     pub(super) changed: Arc<Notify>,
     pub(super) observed: ObservedPod,
@@ -126,7 +126,7 @@ impl PodWorker {
             granted: None,
             in_force: resize::AppliedResources::default(),
             resizing: resize::ResizeProgress::default(),
-            trouble: FailureLog::new("cannot run a pod", "see its events and its status"),
+            failure_log: FailureLog::new("cannot run a pod", "see its events and its status"),
             updates,
             changed,
             observed: ObservedPod::default(),
@@ -213,7 +213,7 @@ impl PodWorker {
     fn should_recreate(&self) -> bool {
         let reason = self.stage.termination_cause().and_then(|why| Some(why.failure()?.0));
         let by_shutdown = matches!(reason, Some(shutdown::TERMINATED_REASON | shutdown::REJECTED_REASON));
-        by_shutdown && source::is_static(&self.pod) && !*self.deps.admission.ends.borrow()
+        by_shutdown && source::is_static(&self.pod) && !*self.deps.admission.is_shutting_down.borrow()
     }
 
     /// After a clock jump, wall clock deadlines are wrong, so everything is retried now.
@@ -291,7 +291,7 @@ impl PodWorker {
         };
         match outcome {
             Ok(Ok(())) => {
-                self.transition(PodStageEvent::LetIn);
+                self.transition(PodStageEvent::Admitted);
                 self.sync_running().await
             }
             Ok(Err(refusal)) => {
@@ -551,7 +551,7 @@ impl PodWorker {
     /// Logs an error that may recur on every sync.
     pub(super) fn record_sync_error(&self, what: &str, error: &dyn std::fmt::Display) {
         let text = format!("{}: {what}: {error}", format_pod(&self.pod));
-        self.trouble.failed(&text);
+        self.failure_log.failed(&text);
     }
 
     pub(super) fn record_warning(&self, reason: &str, message: &str) {

@@ -74,7 +74,11 @@ mod tests {
             (Cgroupfs, Some(Systemd), Systemd, true),
         ] {
             let (agreed, disagreement) = resolve(ours, runtime);
-            assert_eq!((agreed, disagreement.is_some()), (driver, disagrees), "{ours:?} {runtime:?}");
+            assert_eq!(
+                (agreed, disagreement.is_some()),
+                (driver, disagrees),
+                "{ours:?} {runtime:?}"
+            );
         }
     }
 }

@@ -118,7 +118,7 @@ struct PullRecordState {
     /// Keyed by image name.
     pulls: BTreeMap<String, PullIntent>,
     /// The number of pulls started.
-    begun: u64,
+    pulls_started: u64,
 }
 
 /// The number of pulls started so far, and the IDs of images with records.
@@ -138,7 +138,7 @@ impl ImagePullRecords {
         let state = PullRecordState {
             records: state_file::read(&directory.join(RECORDS_FILE)),
             pulls: state_file::read(&directory.join(PULLS_FILE)),
-            begun: 0,
+            pulls_started: 0,
         };
         Self {
             directory,
@@ -174,7 +174,7 @@ impl ImagePullRecords {
     /// If the intent cannot be persisted.
     pub(crate) fn record_intent(&self, name: &str, before: Option<&str>) -> std::io::Result<()> {
         let mut state = self.state.lock();
-        state.begun += 1;
+        state.pulls_started += 1;
         let pull = state.pulls.entry(name.to_owned()).or_insert_with(|| PullIntent {
             before: before.map(str::to_owned),
             is_of_now: true,
@@ -234,7 +234,7 @@ impl ImagePullRecords {
 
     pub(crate) fn snapshot(&self) -> PullRecordsSnapshot {
         let state = self.state.lock();
-        PullRecordsSnapshot(state.begun, state.records.keys().cloned().collect())
+        PullRecordsSnapshot(state.pulls_started, state.records.keys().cloned().collect())
     }
 
     /// Removes the records of snapshot images that no longer exist, since they might come back by other means. Skipped
@@ -250,7 +250,7 @@ impl ImagePullRecords {
     ) -> std::io::Result<()> {
         let mut state = self.state.lock();
         gone.retain(|id| !present.contains(id.as_str()));
-        if gone.is_empty() || state.begun != begun || state.pulls.values().any(|pull| pull.count > 0) {
+        if gone.is_empty() || state.pulls_started != begun || state.pulls.values().any(|pull| pull.count > 0) {
             return Ok(());
         }
         state.records.retain(|id, _| !gone.contains(id));

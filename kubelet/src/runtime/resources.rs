@@ -400,7 +400,10 @@ mod tests {
         assert_eq!(qos(&pod), QosClass::Burstable);
         let container = pod.spec.as_ref().and_then(|spec| spec.containers.first()).cloned();
         let resources = container_resources(&pod, &container.unwrap_or_default(), 1 << 30);
-        assert_eq!((resources.memory_limit_in_bytes, resources.cpu_quota), (32 << 20, 100_000));
+        assert_eq!(
+            (resources.memory_limit_in_bytes, resources.cpu_quota),
+            (32 << 20, 100_000)
+        );
         assert_eq!(resources.oom_score_adj, 1000 - 1000 * 32 / 1024);
     }
 

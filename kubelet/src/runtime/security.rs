@@ -60,7 +60,7 @@ pub(crate) enum SecurityContextError {
     )]
     NoUser {
         /// `image has` or `runAsUser is`.
-        whose: &'static str,
+        subject: &'static str,
         user: i64,
         /// `name_namespace(uid)`.
         pod: String,
@@ -255,7 +255,7 @@ fn check_non_root(pod: &Pod, container: &Container, image: &cri::Image) -> Resul
             container: name,
         }),
         Some((subject, user)) if user != 0 && !(1..=MAX_USER).contains(&user) => Err(SecurityContextError::NoUser {
-            whose: subject,
+            subject,
             user,
             pod: pod_text,
             container: name,

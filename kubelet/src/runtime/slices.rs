@@ -41,7 +41,7 @@ pub(super) fn pod_slice_affixes(slice: &Path) -> (String, &'static str) {
 
 /// The limits as properties of a unit.
 fn properties(limits: &CgroupResources, version: CgroupVersion) -> Vec<UnitProperty> {
-    let amount = |value: i64| UnitPropertyValue::Large(u64::try_from(value).unwrap_or(u64::MAX));
+    let amount = |value: i64| UnitPropertyValue::U64(u64::try_from(value).unwrap_or(u64::MAX));
     let mut properties = Vec::new();
     match (version, limits.cpu_shares) {
         (CgroupVersion::V1, Some(shares)) => properties.push(("CPUShares", amount(shares))),
@@ -51,7 +51,7 @@ fn properties(limits: &CgroupResources, version: CgroupVersion) -> Vec<UnitPrope
     if let Some(quota) = limits.cpu_quota {
         let of_second = |quota: u64| (quota * 1_000_000 / cpu_period().unsigned_abs()).next_multiple_of(QUOTA_STEP);
         let quota = u64::try_from(quota).map_or(u64::MAX, of_second);
-        properties.push(("CPUQuotaPerSecUSec", UnitPropertyValue::Large(quota)));
+        properties.push(("CPUQuotaPerSecUSec", UnitPropertyValue::U64(quota)));
     }
     properties.extend(limits.memory.map(|memory| ("MemoryMax", amount(memory))));
     if let Some(protection) = limits.protection {
@@ -75,9 +75,9 @@ fn new_slice_properties(name: &str) -> Vec<UnitProperty> {
     let mut properties = vec![
         ("Description", UnitPropertyValue::Text("Pods of the kubelet".into())),
         ("Wants", UnitPropertyValue::Texts(vec![parent])),
-        ("DefaultDependencies", UnitPropertyValue::Truth(false)),
+        ("DefaultDependencies", UnitPropertyValue::Bool(false)),
     ];
-    properties.extend(counted.map(|name| (name, UnitPropertyValue::Truth(true))));
+    properties.extend(counted.map(|name| (name, UnitPropertyValue::Bool(true))));
     properties
 }
 
@@ -109,7 +109,7 @@ pub(super) fn apply(slice: &Path, limits: &CgroupResources, version: CgroupVersi
     }
     let set = [
         DbusArgument::Text(&name),
-        DbusArgument::Truth(true),
+        DbusArgument::Bool(true),
         DbusArgument::Properties(&limits),
     ];
     systemd.call("SetUnitProperties", &set).map(drop)
@@ -198,23 +198,23 @@ mod tests {
             protection: Some(crate::runtime::memory_qos::MemoryProtection { min: 1, low: 2 }),
         };
         let expected = vec![
-            ("CPUWeight", UnitPropertyValue::Large(39)),
-            ("CPUQuotaPerSecUSec", UnitPropertyValue::Large(130_000)),
-            ("MemoryMax", UnitPropertyValue::Large(64 << 20)),
-            ("MemoryMin", UnitPropertyValue::Large(1)),
-            ("MemoryLow", UnitPropertyValue::Large(2)),
-            ("TasksMax", UnitPropertyValue::Large(100)),
+            ("CPUWeight", UnitPropertyValue::U64(39)),
+            ("CPUQuotaPerSecUSec", UnitPropertyValue::U64(130_000)),
+            ("MemoryMax", UnitPropertyValue::U64(64 << 20)),
+            ("MemoryMin", UnitPropertyValue::U64(1)),
+            ("MemoryLow", UnitPropertyValue::U64(2)),
+            ("TasksMax", UnitPropertyValue::U64(100)),
         ];
         assert_eq!(properties(&limits, CgroupVersion::V2), expected);
         assert_eq!(
             properties(&limits, CgroupVersion::V1).first(),
-            Some(&("CPUShares", UnitPropertyValue::Large(1024)))
+            Some(&("CPUShares", UnitPropertyValue::U64(1024)))
         );
         let none = CgroupResources {
             cpu_quota: Some(-1),
             ..Default::default()
         };
-        let unlimited = vec![("CPUQuotaPerSecUSec", UnitPropertyValue::Large(u64::MAX))];
+        let unlimited = vec![("CPUQuotaPerSecUSec", UnitPropertyValue::U64(u64::MAX))];
         assert_eq!(properties(&none, CgroupVersion::V2), unlimited);
     }
 }

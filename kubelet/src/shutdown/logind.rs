@@ -27,10 +27,10 @@ const SIGHUP: i32 = 1;
 
 #[derive(Debug)]
 pub(super) enum LogindEvent {
-    /// logind will delay shutdown while `lock` is open, up to `most`.
-    Waits { lock: OwnedFd, most: Duration },
+    /// logind will delay shutdown while `lock` is open, up to `max_delay`.
+    Inhibited { lock: OwnedFd, max_delay: Duration },
     /// Shutdown has started, and logind is waiting.
-    Ends,
+    ShutdownStarted,
 }
 
 #[derive(Clone, Debug)]
@@ -57,8 +57,8 @@ pub(super) fn watch(paths: &LogindPaths, period: Duration, events: &UnboundedSen
         "check that systemd-logind and D-Bus are running, or set shutdownGracePeriod to 0s",
     );
     while !events.is_closed() {
-        let outcome =
-            DbusConnection::connect(&paths.bus).and_then(|bus| listen(bus, &paths.config, period, events, &failure_log));
+        let outcome = DbusConnection::connect(&paths.bus)
+            .and_then(|bus| listen(bus, &paths.config, period, events, &failure_log));
         if let Err(error) = outcome {
             failure_log.failed(&error);
         }
@@ -88,12 +88,12 @@ fn listen(
         Err(error) => failure_log.failed(&error),
     }
     // The receiver is dropped when the kubelet exits.
-    while events.send(LogindEvent::Waits { lock, most: max_delay }).is_ok() {
+    while events.send(LogindEvent::Inhibited { lock, max_delay }).is_ok() {
         loop {
             let signal = bus.signal()?;
             match (signal.member.as_str(), signal.body_bool()) {
                 // A closed receiver is detected with the next lock.
-                ("PrepareForShutdown", Some(true)) => events.send(LogindEvent::Ends).unwrap_or_default(),
+                ("PrepareForShutdown", Some(true)) => events.send(LogindEvent::ShutdownStarted).unwrap_or_default(),
                 // The shutdown was cancelled.
                 ("PrepareForShutdown", Some(false)) => break,
                 _ => {}

@@ -31,7 +31,7 @@ pub(crate) struct ShutdownManager {
     pub statuses: Arc<PodStatusWriter>,
     pub metrics: Arc<Metrics>,
     /// Publishes whether the node is shutting down.
-    pub ends: watch::Sender<bool>,
+    pub is_shutting_down: watch::Sender<bool>,
 }
 
 impl ShutdownManager {
@@ -47,15 +47,15 @@ impl ShutdownManager {
         let mut waiting = None;
         while let Some(event) = events.recv().await {
             match event {
-                LogindEvent::Waits { lock, most: max_delay } => {
+                LogindEvent::Inhibited { lock, max_delay } => {
                     waiting = Some((lock, max_delay));
-                    self.ends.send_replace(false);
+                    self.is_shutting_down.send_replace(false);
                     // After a cancelled shutdown, static pods can start again.
                     self.pods.uids().iter().for_each(|uid| self.pods.wake(uid));
                 }
-                LogindEvent::Ends => {
+                LogindEvent::ShutdownStarted => {
                     tracing::info!("the node is shutting down; terminating its pods");
-                    self.ends.send_replace(true);
+                    self.is_shutting_down.send_replace(true);
                     let max_delay = waiting.as_ref().map_or(whole, |(_, max_delay)| *max_delay);
                     self.terminate_all(max_delay).await;
                     // Closing the lock lets the shutdown proceed.

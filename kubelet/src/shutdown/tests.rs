@@ -112,7 +112,7 @@ fn serve(stream: UnixStream, config: &Path, locks: &std::sync::mpsc::Sender<Unix
 struct FakeLogind {
     directory: tempfile::TempDir,
     locks: std::sync::mpsc::Receiver<UnixStream>,
-    news: mpsc::UnboundedReceiver<LogindEvent>,
+    events: mpsc::UnboundedReceiver<LogindEvent>,
 }
 
 impl FakeLogind {
@@ -135,11 +135,15 @@ impl FakeLogind {
         std::thread::spawn(move || serve(listener.accept()?.0, &config, &lock_sender));
         let (sender, events) = mpsc::unbounded_channel();
         std::thread::spawn(move || watch(&paths, Duration::from_secs(period), &sender));
-        Ok(Self { directory, locks, news: events })
+        Ok(Self {
+            directory,
+            locks,
+            events,
+        })
     }
 
     async fn next(&mut self) -> anyhow::Result<LogindEvent> {
-        let next = tokio::time::timeout(Duration::from_secs(30), self.news.recv());
+        let next = tokio::time::timeout(Duration::from_secs(30), self.events.recv());
         next.await?.ok_or_else(|| anyhow::anyhow!("nothing more is heard"))
     }
 }
@@ -147,16 +151,16 @@ impl FakeLogind {
 #[tokio::test]
 async fn logind_waits_until_the_lock_is_closed() -> anyhow::Result<()> {
     let mut machine = FakeLogind::start(&[], 30)?;
-    let LogindEvent::Waits { lock, most: max_delay } = machine.next().await? else {
+    let LogindEvent::Inhibited { lock, max_delay } = machine.next().await? else {
         anyhow::bail!("no lock")
     };
     assert_eq!(max_delay.as_secs(), 30);
-    assert!(matches!(machine.next().await?, LogindEvent::Ends));
+    assert!(matches!(machine.next().await?, LogindEvent::ShutdownStarted));
     let mut other_end = machine.locks.recv()?;
     drop(lock);
     assert_eq!(other_end.read(&mut [0])?, 0, "closed, so that the machine goes on");
     assert!(
-        matches!(machine.next().await?, LogindEvent::Waits { .. }),
+        matches!(machine.next().await?, LogindEvent::Inhibited { .. }),
         "a shutdown that was called off"
     );
     Ok(())
@@ -173,7 +177,7 @@ async fn later_drop_in_can_shorten_the_delay() -> anyhow::Result<()> {
         ("with the last word", &[("zzz.conf", 10)], 10),
     ] {
         let mut machine = FakeLogind::start(files, 60)?;
-        let LogindEvent::Waits { most: max_delay, .. } = machine.next().await? else {
+        let LogindEvent::Inhibited { max_delay, .. } = machine.next().await? else {
             anyhow::bail!("no lock")
         };
         assert_eq!(max_delay.as_secs(), expected, "{what}");

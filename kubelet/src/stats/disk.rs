@@ -42,7 +42,7 @@ pub struct PodDiskUsage {
     /// Logs by the container's name.
     pub logs: BTreeMap<String, DiskUsage>,
     /// The files mounted into containers: /etc/hosts and the termination log.
-    pub given: DiskUsage,
+    pub kubelet_files: DiskUsage,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -63,7 +63,7 @@ impl PodDiskUsage {
         volumes
             .map(|volume| volume.taken)
             .chain(self.logs.values().copied())
-            .chain([self.given])
+            .chain([self.kubelet_files])
             .sum()
     }
 }
@@ -96,7 +96,10 @@ impl DiskUsageCache {
     }
 
     fn is_due(&self, uid: &str, now: Timestamp) -> bool {
-        self.found.lock().get(uid).is_none_or(|measurement| measurement.due <= now)
+        self.found
+            .lock()
+            .get(uid)
+            .is_none_or(|measurement| measurement.due <= now)
     }
 
     /// Measures each pod every `period` until `stop`.
@@ -188,13 +191,18 @@ impl DiskUsageCache {
         let log_root = self.log_root.clone();
         let measured = pod.clone();
         let mut reported = ReportedVolumeUsage::new();
-        let outcome = tokio::time::timeout(EXTERNAL_TIMEOUT, self.ask_external(pod, &volume_paths, &mut reported)).await;
+        let outcome =
+            tokio::time::timeout(EXTERNAL_TIMEOUT, self.ask_external(pod, &volume_paths, &mut reported)).await;
         self.record_outcome(pod, outcome.context("timed out").flatten());
         let started = monotonic_now();
         let kubelet_files = [HOSTS_FILE, TERMINATION_LOG_DIR].map(|name| self.volumes.pod_directory(&uid).join(name));
         let found = on_own_thread(move || {
             let (volumes, logs) = measure(&measured, &volume_paths, &reported, &log_root);
-            (volumes, logs, kubelet_files.iter().map(|path| dir_usage::measure(path)).sum())
+            (
+                volumes,
+                logs,
+                kubelet_files.iter().map(|path| dir_usage::measure(path)).sum(),
+            )
         });
         let Ok((volumes, logs, kubelet_files)) = found.await else {
             return;
@@ -206,7 +214,7 @@ impl DiskUsageCache {
             due: now.checked_add(pause).unwrap_or(Timestamp::MAX),
             volumes,
             logs,
-            given: kubelet_files,
+            kubelet_files,
         };
         self.found.lock().insert(uid, Arc::new(found));
     }

@@ -30,7 +30,7 @@ pub struct MountedFsStats {
     /// For example `/dev/sda1`.
     pub device: String,
     /// The mount point.
-    pub place: PathBuf,
+    pub mount_point: PathBuf,
     pub space: Space,
 }
 
@@ -55,7 +55,9 @@ impl MachineStats {
             swap: (memory.get("SwapTotal") * 1024, memory.get("SwapFree") * 1024),
             tasks: tasks(),
             interfaces: network::interfaces("self"),
-            file_systems: file_systems(&text("/proc/self/mountinfo"), |mount_point| Space::read(mount_point).ok()),
+            file_systems: file_systems(&text("/proc/self/mountinfo"), |mount_point| {
+                Space::read(mount_point).ok()
+            }),
             devices: devices(&text("/proc/partitions")),
         }
     }
@@ -139,7 +141,8 @@ fn file_systems(mountinfo: &str, space: impl Fn(&Path) -> Option<Space>) -> Vec<
         };
         let mount_point = head.split(' ').nth(4);
         let device = tail.split(' ').nth(1);
-        let (Some(mount_point), Some(device)) = (mount_point, device.filter(|device| device.starts_with("/dev/"))) else {
+        let (Some(mount_point), Some(device)) = (mount_point, device.filter(|device| device.starts_with("/dev/")))
+        else {
             continue;
         };
         if found.iter().any(|listed| listed.device == device) {
@@ -147,7 +150,7 @@ fn file_systems(mountinfo: &str, space: impl Fn(&Path) -> Option<Space>) -> Vec<
         }
         found.extend(space(Path::new(mount_point)).map(|space| MountedFsStats {
             device: device.to_owned(),
-            place: mount_point.into(),
+            mount_point: mount_point.into(),
             space,
         }));
     }
@@ -204,7 +207,7 @@ mod tests {
         let found = file_systems(mounts, |_| Some(Space::default()));
         let shown: Vec<_> = found
             .iter()
-            .map(|fs| (fs.device.as_str(), fs.place.display().to_string()))
+            .map(|fs| (fs.device.as_str(), fs.mount_point.display().to_string()))
             .collect();
         assert_eq!(shown, [("/dev/vda1", "/".to_owned()), ("/dev/vdb", "/data".to_owned())]);
         let names = devices("major minor  #blocks  name\n\n 254        0  1048576 vda\n");

@@ -326,7 +326,7 @@ impl TestKubelet {
                 node,
                 features,
                 pressures: pressures.subscribe(),
-                ends: watch::channel(false).1,
+                is_shutting_down: watch::channel(false).1,
             },
         });
         let meter = Arc::new(StatsProvider {

@@ -20,11 +20,11 @@ use tonic::body::Body;
 #[derive(Default)]
 struct FakeRuntime {
     /// Counter for generating IDs.
-    made: usize,
+    next_id: usize,
     sandboxes: BTreeMap<String, (cri::PodSandboxConfig, bool)>,
     containers: BTreeMap<String, (String, cri::ContainerConfig, cri::ContainerState)>,
     /// The sandbox configurations passed with CreateContainer.
-    told: Vec<cri::PodSandboxConfig>,
+    container_sandboxes: Vec<cri::PodSandboxConfig>,
 }
 
 fn missing() -> Status {
@@ -47,8 +47,8 @@ impl FakeRuntime {
     }
 
     fn id(&mut self) -> String {
-        self.made += 1;
-        format!("id-{}", self.made)
+        self.next_id += 1;
+        format!("id-{}", self.next_id)
     }
 
     fn run(&mut self, request: cri::RunPodSandboxRequest) -> Result<cri::RunPodSandboxResponse, Status> {
@@ -66,7 +66,7 @@ impl FakeRuntime {
             cri::ContainerState::ContainerCreated,
         );
         self.containers.insert(id.clone(), container);
-        self.told.extend(request.sandbox_config);
+        self.container_sandboxes.extend(request.sandbox_config);
         Ok(cri::CreateContainerResponse { container_id: id })
     }
 
@@ -263,7 +263,7 @@ async fn each_pod_gets_a_unique_id_range() -> anyhow::Result<()> {
         let is_it = |config: &cri::PodSandboxConfig| config.metadata.as_ref().is_some_and(|meta| meta.name == name);
         let mut sandboxes = runtime.sandboxes.values().map(|(config, _)| config);
         let found = sandboxes.find(|config| is_it(config)).and_then(sandbox_host_id);
-        let recorded = runtime.told.iter().filter(|config| is_it(config));
+        let recorded = runtime.container_sandboxes.iter().filter(|config| is_it(config));
         assert!(
             recorded.map(sandbox_host_id).all(|recorded| recorded == found),
             "containers are told the same"

@@ -29,17 +29,17 @@ pub enum ContainerLifetime {
     /// A regular container.
     Always,
     /// A sidecar: runs from its turn in the init sequence onwards (KEP-753).
-    FromItsTurn,
+    Sidecar,
     /// A regular init container.
-    InItsTurn,
+    Init,
 }
 
 impl ContainerLifetime {
     /// Classifies an init container by its `restartPolicy`.
     pub fn for_init_container(restart_policy: Option<&str>) -> Self {
         match restart_policy {
-            Some("Always") => Self::FromItsTurn,
-            _ => Self::InItsTurn,
+            Some("Always") => Self::Sidecar,
+            _ => Self::Init,
         }
     }
 }
@@ -51,8 +51,8 @@ pub fn aggregate<A: SummableAmounts>(containers: impl IntoIterator<Item = (Conta
     for (runs, mut own) in containers {
         match runs {
             ContainerLifetime::Always => running.add(&own),
-            ContainerLifetime::FromItsTurn => sidecars.add(&own),
-            ContainerLifetime::InItsTurn => {
+            ContainerLifetime::Sidecar => sidecars.add(&own),
+            ContainerLifetime::Init => {
                 // The sidecars' other resources peak at the end, when all of them run.
                 own.add_to_existing(&sidecars);
                 peak.raise_to(&own);
@@ -85,7 +85,7 @@ pub fn is_pod_level_resource(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::ContainerLifetime::{Always, FromItsTurn, InItsTurn};
+    use super::ContainerLifetime::{Always, Init, Sidecar};
     use super::*;
 
     #[test]
@@ -93,10 +93,10 @@ mod tests {
         for (containers, expected) in [
             (&[][..], 0),
             (&[(Always, 2), (Always, 3)], 5),
-            (&[(InItsTurn, 4), (InItsTurn, 6), (Always, 5)], 6),
-            (&[(FromItsTurn, 1), (InItsTurn, 6), (Always, 5)], 7),
-            (&[(InItsTurn, 6), (FromItsTurn, 1), (Always, 5)], 6),
-            (&[(FromItsTurn, 1), (FromItsTurn, 2), (Always, 5)], 8),
+            (&[(Init, 4), (Init, 6), (Always, 5)], 6),
+            (&[(Sidecar, 1), (Init, 6), (Always, 5)], 7),
+            (&[(Init, 6), (Sidecar, 1), (Always, 5)], 6),
+            (&[(Sidecar, 1), (Sidecar, 2), (Always, 5)], 8),
         ] {
             assert_eq!(aggregate(containers.iter().copied()), expected, "{containers:?}");
         }

@@ -163,7 +163,7 @@ impl Node {
 pub(crate) struct Ast {
     nodes: Vec<Node>,
     /// Byte offset of each node in the source.
-    places: Vec<u32>,
+    offsets: Vec<u32>,
     heights: Vec<u16>,
     pub root: Id,
 }
@@ -180,7 +180,7 @@ impl Ast {
 
     /// The byte offset reported in errors about the node.
     pub(crate) fn offset(&self, id: Id) -> u32 {
-        self.places[id as usize]
+        self.offsets[id as usize]
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -200,7 +200,7 @@ impl Ast {
         }
         let id = u32::try_from(self.nodes.len()).ok()?;
         self.nodes.push(node);
-        self.places.push(position);
+        self.offsets.push(position);
         self.heights.push(height + 1);
         Some(id)
     }

@@ -191,7 +191,7 @@ pub(crate) struct JsonWatch {
     read: BytesMut,
     /// Length of the prefix known to contain no newline.
     searched: usize,
-    pub(crate) _place: WatchSlot,
+    pub(crate) _slot: WatchSlot,
 }
 
 impl JsonWatch {
@@ -209,7 +209,7 @@ impl JsonWatch {
             body: response.into_body(),
             read: BytesMut::new(),
             searched: 0,
-            _place: slot,
+            _slot: slot,
         })
     }
 

@@ -56,7 +56,7 @@ pub struct EventRecorder {
 #[derive(Debug)]
 struct WriterQueues {
     warnings: mpsc::Sender<Occurrence>,
-    news: mpsc::Sender<Occurrence>,
+    normal: mpsc::Sender<Occurrence>,
 }
 
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl EventRecorder {
                 correlator: EventCorrelator::default(),
             };
             daemon::spawn(writer.run(first, then));
-            WriterQueues { warnings, news: normal }
+            WriterQueues { warnings, normal }
         };
         Self {
             queues: (0..WRITERS).map(queue).collect(),
@@ -122,7 +122,7 @@ impl EventRecorder {
         let queue = &self.queues[writer_of(&occurrence.about)];
         let queue = match kind {
             EventType::Warning => &queue.warnings,
-            EventType::Normal => &queue.news,
+            EventType::Normal => &queue.normal,
         };
         if queue.try_send(occurrence).is_err() && self.dropped.fetch_add(1, Ordering::Relaxed) == 0 {
             tracing::warn!(reason, "events are dropped: {QUEUE_CAPACITY} wait for the API server");

@@ -148,7 +148,7 @@ enum ChannelTransport {
 /// Transport to the API servers for any tonic client. It inspects responses to trigger failover.
 #[derive(Clone, Debug)]
 pub struct Channel {
-    way: ChannelTransport,
+    transport: ChannelTransport,
     listener: Option<Arc<dyn ResponseObserver>>,
 }
 
@@ -160,14 +160,14 @@ impl Channel {
         listener: Option<Arc<dyn ResponseObserver>>,
     ) -> Self {
         Self {
-            way: ChannelTransport::Network(channel, servers, lane),
+            transport: ChannelTransport::Network(channel, servers, lane),
             listener,
         }
     }
 
     pub(crate) fn in_process(server: InProcessServer) -> Self {
         Self {
-            way: ChannelTransport::Within(server),
+            transport: ChannelTransport::Within(server),
             listener: None,
         }
     }
@@ -181,7 +181,7 @@ impl tower::Service<http::Request<Body>> for Channel {
     type Future = Pin<Box<dyn Future<Output = HttpResult> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
-        match &mut self.way {
+        match &mut self.transport {
             ChannelTransport::Network(channel, ..) => channel.poll_ready(cx),
             ChannelTransport::Within(server) => server.poll_ready(cx).map_err(|never| match never {}),
         }
@@ -190,7 +190,7 @@ impl tower::Service<http::Request<Body>> for Channel {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let listener = self.listener.clone();
         let observed = listener.map(|listener| (listener, request.uri().path().to_owned(), Instant::now()));
-        let (response, servers, lane) = match &mut self.way {
+        let (response, servers, lane) = match &mut self.transport {
             ChannelTransport::Network(channel, servers, lane) => (channel.call(request), servers.clone(), *lane),
             ChannelTransport::Within(server) => {
                 let response = server.call(request);

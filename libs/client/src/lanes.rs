@@ -23,7 +23,7 @@ pub(crate) struct ConnectionPool<C = Channel> {
 struct PooledConnection<C> {
     channel: C,
     /// Held by each watch on this connection.
-    place: WatchSlot,
+    slot: WatchSlot,
 }
 
 /// A watch's slot on a connection, held for the lifetime of the watch.
@@ -34,16 +34,16 @@ impl<C: Clone> PooledConnection<C> {
     fn new(channel: C) -> Self {
         Self {
             channel,
-            place: WatchSlot::default(),
+            slot: WatchSlot::default(),
         }
     }
 
     fn watches(&self) -> usize {
-        Arc::strong_count(&self.place.0) - 1
+        Arc::strong_count(&self.slot.0) - 1
     }
 
     fn take(&self) -> (C, WatchSlot) {
-        (self.channel.clone(), self.place.clone())
+        (self.channel.clone(), self.slot.clone())
     }
 }
 

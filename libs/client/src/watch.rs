@@ -28,7 +28,7 @@ pub(crate) struct ListWatch {
 pub(crate) enum WatchStream {
     Messages {
         replies: tonic::Streaming<pb::WatchReply>,
-        _place: WatchSlot,
+        _slot: WatchSlot,
     },
     Lines(custom::JsonWatch),
 }
@@ -103,7 +103,7 @@ impl ListWatch {
         };
         let (calls, slot) = self.client.watch_calls();
         let replies = calls.watch(request).await?;
-        Ok(WatchStream::Messages { replies, _place: slot })
+        Ok(WatchStream::Messages { replies, _slot: slot })
     }
 }
 

@@ -26,10 +26,10 @@ pub enum Action {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The API server rejected a request or was unreachable.
-    #[error("{doing}")]
+    #[error("{operation}")]
     Client {
         /// The attempted operation, with the object's name.
-        doing: String,
+        operation: String,
         #[source]
         source: client::Error,
     },
@@ -42,7 +42,7 @@ impl Error {
     /// For `map_err`: adds the attempted operation as context.
     pub fn client(operation: impl Into<String>) -> impl FnOnce(client::Error) -> Error {
         let operation = operation.into();
-        move |source| Error::Client { doing: operation, source }
+        move |source| Error::Client { operation, source }
     }
 
     /// Another writer changed or deleted the object first. The retry sees its work, so this needs no warning.

@@ -28,7 +28,7 @@ pub(crate) fn plain_error_body(status: StatusCode) -> (&'static str, String) {
 /// An HTTP/1 stream that replaces hyper's bare error responses.
 pub(crate) struct ErrorBodyStream<S> {
     stream: S,
-    say: ErrorBodyFormatter,
+    format_body: ErrorBodyFormatter,
     /// The replacement response, and how much of it has been sent.
     words: Vec<u8>,
     sent: usize,
@@ -42,7 +42,7 @@ impl<S> ErrorBodyStream<S> {
     pub(crate) fn new(stream: S, say: ErrorBodyFormatter) -> Self {
         Self {
             stream,
-            say,
+            format_body: say,
             words: Vec::new(),
             sent: 0,
             refused: false,
@@ -72,7 +72,7 @@ impl<S: AsyncWrite + Unpin> ErrorBodyStream<S> {
     /// Prepares a replacement for a bare error response.
     fn replace(&mut self, response: &[u8]) {
         if let Some(status) = bare_error_status(response).filter(|_| !self.refused) {
-            let (content_type, body) = (self.say)(status);
+            let (content_type, body) = (self.format_body)(status);
             let length = body.len();
             self.words = format!(
                 "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"

@@ -29,7 +29,7 @@ pub struct FailureLog {
 #[derive(Debug)]
 struct FailureLogState {
     what: &'static str,
-    told: BTreeSet<String>,
+    logged: BTreeSet<String>,
     went_well: Option<SystemTime>,
     fails: Option<FailureStreak>,
 }
@@ -58,7 +58,7 @@ impl FailureLog {
     pub fn new(what: &'static str, remedy: &'static str) -> Self {
         let state = REGISTRY.add(Mutex::new(FailureLogState {
             what,
-            told: BTreeSet::new(),
+            logged: BTreeSet::new(),
             went_well: None,
             fails: None,
         }));
@@ -84,11 +84,11 @@ impl FailureLog {
         });
         fails.times = fails.times.saturating_add(1);
         fails.error.clone_from(&error);
-        if state.told.contains(&error) {
+        if state.logged.contains(&error) {
             return false;
         }
-        if state.told.len() < MAX_REMEMBERED_ERRORS {
-            state.told.insert(error);
+        if state.logged.len() < MAX_REMEMBERED_ERRORS {
+            state.logged.insert(error);
         }
         true
     }
@@ -103,7 +103,7 @@ impl FailureLog {
     pub(crate) fn record_success(&self) -> bool {
         let mut state = self.state.lock();
         state.went_well = Some(SystemTime::now());
-        state.told.clear();
+        state.logged.clear();
         state.fails.take().is_some()
     }
 }

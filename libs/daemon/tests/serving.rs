@@ -150,7 +150,10 @@ async fn serves_health_to_all_and_metrics_to_trusted_certificates() {
     let theirs = ClientTls::load(theirs).unwrap().config(&["http/1.1"]).unwrap();
 
     let response = get(theirs.clone(), port, "/readyz").await;
-    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("ok"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 200") && response.ends_with("ok"),
+        "{response}"
+    );
     for (client, code) in [(&theirs, 401), (&ours, 403)] {
         let response = get(client.clone(), port, "/readyz?details").await;
         assert!(response.starts_with(&format!("HTTP/1.1 {code}")), "{response}");
@@ -273,7 +276,10 @@ async fn unparsable_headers_are_rejected_with_a_body() {
             .expect("the answer comes before the end");
         let response = String::from_utf8(response).unwrap();
         assert!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{response}");
-        assert!(response.ends_with(&format!("\r\n\r\n{{\"code\":{code}}}")), "{response}");
+        assert!(
+            response.ends_with(&format!("\r\n\r\n{{\"code\":{code}}}")),
+            "{response}"
+        );
         drop(sending.await.unwrap());
     }
     shutdown.request();
@@ -283,7 +289,10 @@ async fn unparsable_headers_are_rejected_with_a_body() {
 async fn read_to_done(stream: &mut (impl tokio::io::AsyncRead + Unpin)) {
     let mut response = Vec::new();
     while !response.ends_with(b"done") {
-        assert!(stream.read_buf(&mut response).await.unwrap() > 0, "the connection ended");
+        assert!(
+            stream.read_buf(&mut response).await.unwrap() > 0,
+            "the connection ended"
+        );
     }
 }
 

@@ -129,7 +129,10 @@ impl Growth {
         kind.complete_metadata(&mut self.seed);
         let fields = dimension::of_schema(&kind, &self.seed, &self.kept).by_field;
         let unreachable = fields.into_iter().filter_map(|(field, dimensions)| {
-            let obstacles: Option<Vec<_>> = dimensions.iter().map(|dimension| dimension.obstacle(&kind, &self.seed)).collect();
+            let obstacles: Option<Vec<_>> = dimensions
+                .iter()
+                .map(|dimension| dimension.obstacle(&kind, &self.seed))
+                .collect();
             let closest = obstacles?.into_iter().min_by_key(kind::Errors::len)?;
             Some((field, Vec::from_iter(closest).join("; ")))
         });

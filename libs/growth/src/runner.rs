@@ -43,7 +43,9 @@ pub(crate) fn failures(mut growth: Growth, run: &mut dyn FnMut(Value) -> Cost) -
     let valid_forms = |dimension: &Dimension| dimension.valid_forms(&kind, &growth.seed, &growth.kept);
     let SchemaDimensions { present, by_field } = dimension::of_schema(&kind, &growth.seed, &growth.kept);
     let mut absent = Vec::from_iter(by_field.into_values());
-    absent.iter_mut().for_each(|dimensions| dimensions.retain(|candidate| !candidate.is_in_seed()));
+    absent
+        .iter_mut()
+        .for_each(|dimensions| dimensions.retain(|candidate| !candidate.is_in_seed()));
     absent.retain(|dimensions| !dimensions.is_empty());
 
     let mut failures = Vec::new();

@@ -127,8 +127,8 @@ fn add_support(
         let finding = match lookup(name) {
             AnnotationSupport::Taken if findings.iter().any(|(_, message)| message.contains(&label)) => continue,
             AnnotationSupport::Taken => (Verdict::Supported, name.to_owned()),
-            AnnotationSupport::Otherwise(how) => (Verdict::Differs, format!("{name}: {how}")),
-            AnnotationSupport::Needless(why) => (Verdict::NotNeeded, format!("{name}: {why}")),
+            AnnotationSupport::Differs(how) => (Verdict::Differs, format!("{name}: {how}")),
+            AnnotationSupport::NotNeeded(why) => (Verdict::NotNeeded, format!("{name}: {why}")),
             AnnotationSupport::Refused(instead) => (Verdict::Unsupported, format!("{name}: {instead}")),
         };
         findings.push(finding);

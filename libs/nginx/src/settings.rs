@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 
 use crate::annotations::{self, AnnotationParser, EXPECTED_NETWORKS, NginxAnnotations, parse_networks};
-use crate::support::AnnotationSupport::{self, Needless, Otherwise, Refused, Taken};
+use crate::support::AnnotationSupport::{self, Differs, NotNeeded, Refused, Taken};
 use crate::{PREFIX, access, support};
 
 /// The ConfigMap in `kube-system` that the gateways read.
@@ -97,23 +97,23 @@ pub fn lookup(key: &str) -> AnnotationSupport {
         | "limit-req-status-code"
         | "proxy-set-headers"
         | "use-gzip" => Taken,
-        "default-backend-service" => Otherwise("serves only the pages for custom-http-errors"),
-        "use-forwarded-headers" | "proxy-real-ip-cidr" => Otherwise(
+        "default-backend-service" => Differs("serves only the pages for custom-http-errors"),
+        "use-forwarded-headers" | "proxy-real-ip-cidr" => Differs(
             "both use-forwarded-headers and proxy-real-ip-cidr must be set, and --trusted-proxies overrides them",
         ),
         "use-proxy-protocol" => Refused("start the gateways with --proxy-protocol and --trusted-proxies"),
         "enable-real-ip" => Refused("set use-forwarded-headers and proxy-real-ip-cidr"),
         "enable-brotli" => Refused("set use-gzip"),
-        "compute-full-forwarded-for" => Needless("a trusted proxy's X-Forwarded-For is always extended"),
+        "compute-full-forwarded-for" => NotNeeded("a trusted proxy's X-Forwarded-For is always extended"),
         "allow-snippet-annotations" | "annotations-risk-level" | "annotation-value-word-blocklist" => {
-            Needless("snippets never run")
+            NotNeeded("snippets never run")
         }
-        "server-tokens" => Needless("the gateway never sends its version"),
-        "large-client-header-buffers" | "client-header-buffer-size" => Needless("request headers may have 64 KiB"),
-        _ if key.contains("worker-") || key.contains("-hash-") => Needless("it tunes nginx's internals"),
+        "server-tokens" => NotNeeded("the gateway never sends its version"),
+        "large-client-header-buffers" | "client-header-buffer-size" => NotNeeded("request headers may have 64 KiB"),
+        _ if key.contains("worker-") || key.contains("-hash-") => NotNeeded("it tunes nginx's internals"),
         _ if key.contains("log-") => Refused("start the gateways with --access-log"),
         _ => match support::lookup(key) {
-            Needless(reason) => Needless(reason),
+            NotNeeded(reason) => NotNeeded(reason),
             _ => Refused("the gateway has no such setting"),
         },
     }

@@ -5,14 +5,14 @@ pub enum AnnotationSupport {
     /// Supported, with the same behaviour.
     Taken,
     /// Supported with differences, which the text describes.
-    Otherwise(&'static str),
+    Differs(&'static str),
     /// Not needed here; the text says why.
-    Needless(&'static str),
+    NotNeeded(&'static str),
     /// Not supported; the text says what to use instead.
     Refused(&'static str),
 }
 
-use AnnotationSupport::{Needless, Otherwise, Refused, Taken};
+use AnnotationSupport::{Differs, NotNeeded, Refused, Taken};
 
 const SNIPPET_ADVICE: &str = "nginx configuration snippets cannot be run here and are a security risk; most uses have an equivalent annotation or HTTPRoute filter";
 const NO_BUFFERING: &str = "responses are streamed and never buffered on disk";
@@ -27,26 +27,29 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ("affinity-canary-behavior", Taken),
     (
         "affinity-mode",
-        Otherwise("always `persistent`: a client stays on its pod as long as the pod is ready"),
+        Differs("always `persistent`: a client stays on its pod as long as the pod is ready"),
     ),
     ("allowlist-source-range", Taken),
     ("app-root", Taken),
     (
         "auth-always-set-cookie",
-        Otherwise("the authentication service's cookies are passed on whatever the backend's status"),
+        Differs("the authentication service's cookies are passed on whatever the backend's status"),
     ),
-    ("auth-cache-duration", Needless("authentication results are not cached")),
-    ("auth-cache-key", Needless("authentication results are not cached")),
-    ("auth-keepalive", Needless("connections are always reused")),
-    ("auth-keepalive-requests", Needless("connections are always reused")),
-    ("auth-keepalive-share-vars", Needless("connections are always reused")),
-    ("auth-keepalive-timeout", Needless("connections are always reused")),
+    (
+        "auth-cache-duration",
+        NotNeeded("authentication results are not cached"),
+    ),
+    ("auth-cache-key", NotNeeded("authentication results are not cached")),
+    ("auth-keepalive", NotNeeded("connections are always reused")),
+    ("auth-keepalive-requests", NotNeeded("connections are always reused")),
+    ("auth-keepalive-share-vars", NotNeeded("connections are always reused")),
+    ("auth-keepalive-timeout", NotNeeded("connections are always reused")),
     ("auth-method", Taken),
     ("auth-proxy-set-headers", Refused("put its parameters into `auth-url`")),
     ("auth-realm", Taken),
     (
         "auth-request-redirect",
-        Otherwise("without it, the header has the whole URL instead of the path"),
+        Differs("without it, the header has the whole URL instead of the path"),
     ),
     ("auth-response-headers", Taken),
     ("auth-secret", Taken),
@@ -59,21 +62,21 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ("auth-tls-pass-certificate-to-upstream", Taken),
     (
         "auth-tls-secret",
-        Otherwise("client certificates must be X.509 version 3, and are required over plain HTTP too"),
+        Differs("client certificates must be X.509 version 3, and are required over plain HTTP too"),
     ),
     ("auth-tls-verify-client", Taken),
     (
         "auth-tls-verify-depth",
-        Otherwise("counts only the intermediate certificates that the client sends"),
+        Differs("counts only the intermediate certificates that the client sends"),
     ),
     (
         "auth-type",
-        Otherwise("`basic` is supported; `digest` is not, because browsers are dropping it"),
+        Differs("`basic` is supported; `digest` is not, because browsers are dropping it"),
     ),
     ("auth-url", Taken),
     (
         "backend-protocol",
-        Otherwise("HTTP, HTTPS, GRPC and GRPCS are supported; FastCGI needs a web server in the pod"),
+        Differs("HTTP, HTTPS, GRPC and GRPCS are supported; FastCGI needs a web server in the pod"),
     ),
     ("canary", Taken),
     ("canary-by-cookie", Taken),
@@ -84,26 +87,26 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ("canary-weight-total", Taken),
     (
         "client-body-buffer-size",
-        Needless("a buffered body goes to disk above 64 KiB"),
+        NotNeeded("a buffered body goes to disk above 64 KiB"),
     ),
     ("configuration-snippet", Refused(SNIPPET_ADVICE)),
     (
         "connection-proxy-header",
-        Needless("backend connections are reused and WebSockets are proxied automatically"),
+        NotNeeded("backend connections are reused and WebSockets are proxied automatically"),
     ),
     ("cors-allow-credentials", Taken),
     ("cors-allow-headers", Taken),
     ("cors-allow-methods", Taken),
     (
         "cors-allow-origin",
-        Otherwise("`https://*.example.com` matches subdomains at any depth"),
+        Differs("`https://*.example.com` matches subdomains at any depth"),
     ),
     ("cors-expose-headers", Taken),
     ("cors-max-age", Taken),
     ("custom-headers", Taken),
     (
         "custom-http-errors",
-        Otherwise("the page is requested with GET, without the client's cookies"),
+        Differs("the page is requested with GET, without the client's cookies"),
     ),
     ("default-backend", Taken),
     ("denylist-source-range", Taken),
@@ -113,61 +116,64 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ),
     (
         "enable-access-log",
-        Needless("the gateway's `--access-log` flag applies to all requests"),
+        NotNeeded("the gateway's `--access-log` flag applies to all requests"),
     ),
     (
         "enable-cors",
-        Otherwise("only preflight requests are answered by the gateway, and `*` never allows credentials"),
+        Differs("only preflight requests are answered by the gateway, and `*` never allows credentials"),
     ),
     ("enable-global-auth", Taken),
     ("enable-modsecurity", Refused(MODSECURITY_ADVICE)),
-    ("enable-opentelemetry", Needless(NO_TRACING)),
+    ("enable-opentelemetry", NotNeeded(NO_TRACING)),
     ("enable-owasp-core-rules", Refused(MODSECURITY_ADVICE)),
     (
         "enable-rewrite-log",
-        Needless("use `keelson why request` to see which rule matches a request"),
+        NotNeeded("use `keelson why request` to see which rule matches a request"),
     ),
     ("fastcgi-index", Refused(FASTCGI_ADVICE)),
     ("fastcgi-params-configmap", Refused(FASTCGI_ADVICE)),
     ("force-ssl-redirect", Taken),
     ("from-to-www-redirect", Taken),
-    ("http2-push-preload", Needless("browsers no longer support HTTP/2 push")),
+    (
+        "http2-push-preload",
+        NotNeeded("browsers no longer support HTTP/2 push"),
+    ),
     ("limit-allowlist", Taken),
     ("limit-burst-multiplier", Taken),
     (
         "limit-connections",
-        Otherwise("limits concurrent requests, separately on each gateway"),
+        Differs("limits concurrent requests, separately on each gateway"),
     ),
     ("limit-rate", Refused("limit the bandwidth in the service")),
     ("limit-rate-after", Refused("limit the bandwidth in the service")),
-    ("limit-rpm", Otherwise("the limit applies separately on each gateway")),
-    ("limit-rps", Otherwise("the limit applies separately on each gateway")),
+    ("limit-rpm", Differs("the limit applies separately on each gateway")),
+    ("limit-rps", Differs("the limit applies separately on each gateway")),
     ("limit-whitelist", Taken),
-    ("load-balance", Otherwise("always round-robin, avoiding failing pods")),
+    ("load-balance", Differs("always round-robin, avoiding failing pods")),
     ("mirror-host", Refused("use HTTPRoute's RequestMirror")),
     ("mirror-request-body", Refused("use HTTPRoute's RequestMirror")),
     ("mirror-target", Refused("use HTTPRoute's RequestMirror")),
     ("modsecurity-snippet", Refused(MODSECURITY_ADVICE)),
     ("modsecurity-transaction-id", Refused(MODSECURITY_ADVICE)),
-    ("opentelemetry-operation-name", Needless(NO_TRACING)),
-    ("opentelemetry-trust-incoming-span", Needless(NO_TRACING)),
+    ("opentelemetry-operation-name", NotNeeded(NO_TRACING)),
+    ("opentelemetry-trust-incoming-span", NotNeeded(NO_TRACING)),
     ("permanent-redirect", Taken),
     ("permanent-redirect-code", Taken),
     (
         "preserve-trailing-slash",
-        Otherwise("the redirect to HTTPS always keeps the path"),
+        Differs("the redirect to HTTPS always keeps the path"),
     ),
     (
         "proxy-body-size",
-        Otherwise("there is no limit by default, whereas ingress-nginx defaults to 1 MB"),
+        Differs("there is no limit by default, whereas ingress-nginx defaults to 1 MB"),
     ),
-    ("proxy-buffer-size", Needless(NO_BUFFERING)),
-    ("proxy-buffering", Needless(NO_BUFFERING)),
-    ("proxy-buffers-number", Needless(NO_BUFFERING)),
-    ("proxy-busy-buffers-size", Needless(NO_BUFFERING)),
+    ("proxy-buffer-size", NotNeeded(NO_BUFFERING)),
+    ("proxy-buffering", NotNeeded(NO_BUFFERING)),
+    ("proxy-buffers-number", NotNeeded(NO_BUFFERING)),
+    ("proxy-busy-buffers-size", NotNeeded(NO_BUFFERING)),
     (
         "proxy-connect-timeout",
-        Otherwise("fixed at 2 s, after which another pod is tried"),
+        Differs("fixed at 2 s, after which another pod is tried"),
     ),
     (
         "proxy-cookie-domain",
@@ -179,21 +185,21 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ),
     (
         "proxy-http-version",
-        Needless("HTTP/1.1 is used, or HTTP/2 if the service port's `appProtocol` says so"),
+        NotNeeded("HTTP/1.1 is used, or HTTP/2 if the service port's `appProtocol` says so"),
     ),
-    ("proxy-max-temp-file-size", Needless(NO_BUFFERING)),
+    ("proxy-max-temp-file-size", NotNeeded(NO_BUFFERING)),
     (
         "proxy-next-upstream",
-        Needless("unsent requests are retried on another pod; sent ones only for GET, HEAD and OPTIONS"),
+        NotNeeded("unsent requests are retried on another pod; sent ones only for GET, HEAD and OPTIONS"),
     ),
     (
         "proxy-next-upstream-timeout",
-        Needless("unsent requests are retried on another pod; sent ones only for GET, HEAD and OPTIONS"),
+        NotNeeded("unsent requests are retried on another pod; sent ones only for GET, HEAD and OPTIONS"),
     ),
-    ("proxy-next-upstream-tries", Needless("up to three pods are tried")),
+    ("proxy-next-upstream-tries", NotNeeded("up to three pods are tried")),
     (
         "proxy-read-timeout",
-        Otherwise("limits the time until the response headers; the response body has no timeout"),
+        Differs("limits the time until the response headers; the response body has no timeout"),
     ),
     (
         "proxy-redirect-from",
@@ -205,29 +211,29 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ),
     (
         "proxy-request-buffering",
-        Otherwise("only bodies without a length are buffered, up to 1 GiB"),
+        Differs("only bodies without a length are buffered, up to 1 GiB"),
     ),
     (
         "proxy-send-timeout",
-        Needless("an upload does not time out while it makes progress"),
+        NotNeeded("an upload does not time out while it makes progress"),
     ),
     (
         "proxy-ssl-ciphers",
-        Needless("TLS 1.2 and 1.3 are used, with secure ciphers only"),
+        NotNeeded("TLS 1.2 and 1.3 are used, with secure ciphers only"),
     ),
     ("proxy-ssl-name", Refused("use a BackendTLSPolicy")),
-    ("proxy-ssl-protocols", Needless("TLS 1.2 and 1.3")),
+    ("proxy-ssl-protocols", NotNeeded("TLS 1.2 and 1.3")),
     ("proxy-ssl-secret", Refused("use a BackendTLSPolicy")),
     ("proxy-ssl-server-name", Refused("use a BackendTLSPolicy")),
     ("proxy-ssl-verify", Refused("use a BackendTLSPolicy")),
     ("proxy-ssl-verify-depth", Refused("use a BackendTLSPolicy")),
     (
         "relative-redirects",
-        Needless("clients accept both relative and absolute redirects"),
+        NotNeeded("clients accept both relative and absolute redirects"),
     ),
     (
         "rewrite-target",
-        Otherwise(
+        Differs(
             "the path is a regular expression only with `use-regex` or a `$1` in the target, and captures keep the client's percent-encoding",
         ),
     ),
@@ -239,18 +245,18 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ("server-snippet", Refused(SNIPPET_ADVICE)),
     (
         "service-upstream",
-        Needless("pods are reached directly, and terminating ones get no new requests"),
+        NotNeeded("pods are reached directly, and terminating ones get no new requests"),
     ),
     (
         "session-cookie-change-on-failure",
-        Needless("a client moves to another pod when its own is gone"),
+        NotNeeded("a client moves to another pod when its own is gone"),
     ),
     (
         "session-cookie-conditional-samesite-none",
-        Needless("the browsers that needed it are obsolete"),
+        NotNeeded("the browsers that needed it are obsolete"),
     ),
     ("session-cookie-domain", Taken),
-    ("session-cookie-expires", Otherwise("sent as Max-Age")),
+    ("session-cookie-expires", Differs("sent as Max-Age")),
     ("session-cookie-max-age", Taken),
     ("session-cookie-name", Taken),
     ("session-cookie-path", Taken),
@@ -258,13 +264,13 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ("session-cookie-secure", Taken),
     (
         "ssl-ciphers",
-        Needless("TLS 1.2 and 1.3 are used, with secure ciphers only"),
+        NotNeeded("TLS 1.2 and 1.3 are used, with secure ciphers only"),
     ),
     (
         "ssl-passthrough",
-        Otherwise("the source ranges of the host are enforced too"),
+        Differs("the source ranges of the host are enforced too"),
     ),
-    ("ssl-prefer-server-ciphers", Needless("all offered ciphers are secure")),
+    ("ssl-prefer-server-ciphers", NotNeeded("all offered ciphers are secure")),
     ("ssl-redirect", Taken),
     ("stream-snippet", Refused(SNIPPET_ADVICE)),
     ("temporal-redirect", Taken),
@@ -275,11 +281,11 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ("upstream-vhost", Taken),
     (
         "use-port-in-redirects",
-        Needless("redirects include the port unless it is 80 or 443"),
+        NotNeeded("redirects include the port unless it is 80 or 443"),
     ),
     (
         "use-regex",
-        Otherwise(
+        Differs(
             "lookaround and backreferences are not supported, and regex matching applies only to this Ingress, not to all paths of its host",
         ),
     ),

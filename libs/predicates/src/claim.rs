@@ -13,11 +13,11 @@ pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PodClaimRef {
     /// An existing claim, referenced by name.
-    Given(String),
+    Named(String),
     /// A claim that was generated for the pod from a template.
-    Made(String),
+    Generated(String),
     /// The claim has not been generated yet.
-    Awaited,
+    Pending,
     /// No claim is needed.
     None,
 }
@@ -29,18 +29,18 @@ impl PodClaimRef {
 
     fn new(entry: &PodResourceClaim, status: Option<&PodResourceClaimStatus>) -> Self {
         if let Some(name) = &entry.resource_claim_name {
-            return Self::Given(name.clone());
+            return Self::Named(name.clone());
         }
         match status {
-            Some(status) => status.resource_claim_name.clone().map_or(Self::None, Self::Made),
-            None => Self::Awaited,
+            Some(status) => status.resource_claim_name.clone().map_or(Self::None, Self::Generated),
+            None => Self::Pending,
         }
     }
 
     pub fn name(&self) -> Option<&str> {
         match self {
-            Self::Given(name) | Self::Made(name) => Some(name),
-            Self::Awaited | Self::None => None,
+            Self::Named(name) | Self::Generated(name) => Some(name),
+            Self::Pending | Self::None => None,
         }
     }
 }
@@ -108,9 +108,9 @@ mod tests {
         .unwrap();
         let named: Vec<PodClaimRef> = entries(&pod).map(|entry| PodClaimRef::resolve(&pod, entry)).collect();
         let expected = [
-            PodClaimRef::Given("gpus".into()),
-            PodClaimRef::Made("p-own-x".into()),
-            PodClaimRef::Awaited,
+            PodClaimRef::Named("gpus".into()),
+            PodClaimRef::Generated("p-own-x".into()),
+            PodClaimRef::Pending,
             PodClaimRef::None,
         ];
         assert_eq!(named, expected);

@@ -38,7 +38,7 @@ pub fn required_to_run(spec: &PodSpec) -> Vec<&'static str> {
 pub fn required_to_update(old: &PodSpec, new: &PodSpec) -> Vec<&'static str> {
     let is_resized =
         |((lifetime, old), (_, new)): ((ContainerLifetime, &Container), (ContainerLifetime, &Container))| {
-            lifetime == ContainerLifetime::InItsTurn && amounts(&old.resources) != amounts(&new.resources)
+            lifetime == ContainerLifetime::Init && amounts(&old.resources) != amounts(&new.resources)
         };
     let mut containers = containers_in_start_order(old).zip(containers_in_start_order(new));
     let required = [

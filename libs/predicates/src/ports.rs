@@ -28,7 +28,7 @@ impl HostPort {
 
 /// A pod's host ports. Regular init containers are skipped, because they hold theirs only briefly.
 pub fn of_pod(spec: &PodSpec) -> impl Iterator<Item = HostPort> + '_ {
-    let lasting = containers_in_start_order(spec).filter(|(runs, _)| *runs != ContainerLifetime::InItsTurn);
+    let lasting = containers_in_start_order(spec).filter(|(runs, _)| *runs != ContainerLifetime::Init);
     let ports = lasting.flat_map(|(_, container)| container.ports.iter().flatten());
     ports.filter_map(|port| {
         Some(HostPort {

@@ -119,7 +119,8 @@ pub fn accept(
 /// [`UpgradeRejection::NotAnUpgrade`].
 pub fn accept_plain_websocket(headers: &HeaderMap) -> Result<Response<()>, UpgradeRejection> {
     let key = headers.get(header::SEC_WEBSOCKET_KEY);
-    let is_upgrade = has_token(headers, &header::CONNECTION, "upgrade") && has_token(headers, &header::UPGRADE, "websocket");
+    let is_upgrade =
+        has_token(headers, &header::CONNECTION, "upgrade") && has_token(headers, &header::UPGRADE, "websocket");
     let key = key.filter(|_| is_upgrade).ok_or(UpgradeRejection::NotAnUpgrade)?;
     let accept =
         HeaderValue::from_str(&derive_accept_key(key.as_bytes())).map_err(|_| UpgradeRejection::NotAnUpgrade)?;

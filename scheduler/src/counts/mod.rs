@@ -56,7 +56,7 @@ impl Hash for CohortKey {
 #[derive(Debug, Default)]
 struct Cohort {
     /// Number of pods on each node.
-    places: CountsById,
+    pods_by_node: CountsById,
     /// Selections that match these pods.
     selections: Vec<Id>,
 }
@@ -118,7 +118,7 @@ pub struct PodQueries {
     /// One query per soft spread constraint.
     pub soft_spread: Vec<CountQuery>,
     /// Selections that match the pod and are used by terms of placed pods.
-    meant: Vec<Id>,
+    selected_by: Vec<Id>,
 }
 
 impl PodQueries {
@@ -228,7 +228,7 @@ impl TopologyCounts {
             return;
         };
         self.adjust_count(cohort, slot, -1);
-        if self.cohorts[cohort].places.is_empty() {
+        if self.cohorts[cohort].pods_by_node.is_empty() {
             self.remove_cohort(cohort);
         }
         if let Some(affinity) = &pod.affinity
@@ -240,7 +240,7 @@ impl TopologyCounts {
 
     fn adjust_count(&mut self, cohort: Id, slot: Id, by: i64) {
         let cohort = &mut self.cohorts[cohort];
-        add(&mut cohort.places, slot, by);
+        add(&mut cohort.pods_by_node, slot, by);
         for selection in &cohort.selections {
             for question in &self.selections[*selection].questions {
                 if let Some(domain) = self.extents[question.extent]
@@ -394,7 +394,7 @@ impl TopologyCounts {
     fn count(&mut self, question: CountQuery, cohort: Id, sign: i64) {
         let extent = &self.extents[question.extent];
         let topology = &self.topologies[question.topology];
-        for (slot, pods) in &self.cohorts[cohort].places {
+        for (slot, pods) in &self.cohorts[cohort].pods_by_node {
             if let Some(domain) = extent.includes(*slot).then(|| topology.domain(*slot)).flatten() {
                 self.tallies[question.tally].0.add(domain, sign * pods);
             }
@@ -464,7 +464,7 @@ impl TopologyCounts {
         self.now += 1;
         let mut queries = PodQueries::default();
         if let Some(affinity) = &pod.affinity {
-            if let Some(company) = &affinity.company {
+            if let Some(company) = &affinity.required_selection {
                 let company = self.selection(company);
                 let terms = affinity.required.iter();
                 queries.required = terms.map(|term| self.term_query(company, &term.topology_key)).collect();
@@ -489,9 +489,9 @@ impl TopologyCounts {
             || self.selections_of(pod),
             |cohort| self.cohorts[cohort].selections.clone(),
         );
-        queries.meant = selections;
+        queries.selected_by = selections;
         queries
-            .meant
+            .selected_by
             .retain(|selection| !self.selections[*selection].terms.is_empty());
         queries
     }
@@ -540,7 +540,10 @@ impl TopologyCounts {
         if self.new <= at_most {
             return;
         }
-        let idle = self.tallies.iter().filter(|(_, _, (_, last_used))| *last_used < self.swept);
+        let idle = self
+            .tallies
+            .iter()
+            .filter(|(_, _, (_, last_used))| *last_used < self.swept);
         let idle: Vec<Id> = idle.map(|(id, ..)| id).collect();
         for id in idle {
             if let Some(((selection, _), _)) = self.tallies.remove(id) {
@@ -630,7 +633,7 @@ impl TopologyCounts {
 
     fn terms<'a>(&'a self, queries: &'a PodQueries) -> impl Iterator<Item = &'a PlacedTerms> {
         queries
-            .meant
+            .selected_by
             .iter()
             .flat_map(|selection| &self.selections[*selection].terms)
     }

@@ -69,7 +69,7 @@ impl Hash for PodSelection {
 }
 
 impl PodSelection {
-    /// `index_hash` is a hash that all matching pods share.
+    /// `mark` is a hash that all matching pods share.
     pub(crate) fn new(pattern: PodPattern, mark: Option<IndexHash>) -> Self {
         Self::from_patterns(vec![pattern], mark)
     }

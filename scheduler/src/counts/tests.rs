@@ -127,7 +127,9 @@ impl ReferenceModel {
                 continue;
             }
             let on_node = self.pods.values().filter(|(_, on)| on == host.name());
-            let members = on_node.filter(|(other, _)| is_member(constraint, wanted, other)).count();
+            let members = on_node
+                .filter(|(other, _)| is_member(constraint, wanted, other))
+                .count();
             *domains
                 .entry(host.labels()[&constraint.topology_key].clone())
                 .or_default() += members as i64;
@@ -399,7 +401,7 @@ fn compare(world: &ReferenceModel, cluster: &mut ClusterCache, wanted: &Pod, whe
     let cycle = CycleContext {
         pod: &info,
         cluster,
-        asked: &queries,
+        queries: &queries,
     };
     let nodes: Vec<&NodeInfo> = cycle.cluster.nodes().iter().collect();
     let objects: Vec<&Node> = nodes.iter().map(|node| &*node.node).collect();

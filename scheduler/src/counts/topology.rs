@@ -35,23 +35,23 @@ pub(crate) struct Topology {
     nodes: Vec<(String, u32)>,
     free: Vec<Id>,
     /// The domain of each node, by its slot.
-    of: Vec<Option<Id>>,
+    domain_by_slot: Vec<Option<Id>>,
 }
 
 impl Topology {
     pub(crate) fn set_node(&mut self, key: &TopologyKey, slot: Id, node: Option<&Node>) {
         let at = slot as usize;
         let value = node.and_then(|node| key.value(node));
-        if self.of.len() <= at {
+        if self.domain_by_slot.len() <= at {
             // Pods can name any key, so one that no node has must take no memory per node.
             if value.is_none() {
                 return;
             }
-            self.of.resize(at + 1, None);
+            self.domain_by_slot.resize(at + 1, None);
         }
         // Add before removing, so that an unchanged domain keeps its ID.
         let new = value.map(|value| self.enter(value));
-        let old = std::mem::replace(&mut self.of[at], new);
+        let old = std::mem::replace(&mut self.domain_by_slot[at], new);
         if let Some(domain) = old {
             self.leave(domain);
         }
@@ -85,7 +85,7 @@ impl Topology {
 
     /// The domain of a node; `None` for one without the label.
     pub(crate) fn domain(&self, slot: Id) -> Option<Id> {
-        self.of.get(slot as usize).copied().flatten()
+        self.domain_by_slot.get(slot as usize).copied().flatten()
     }
 }
 
@@ -197,7 +197,9 @@ impl EligibleNodes {
         matches_node: impl Fn(Id) -> bool,
     ) {
         let Some(domain) = domain else { return };
-        if !key.others.iter().all(|other| matches_node(*other)) || !key.nodes.as_ref().is_none_or(|rule| rule.includes(node)) {
+        if !key.others.iter().all(|other| matches_node(*other))
+            || !key.nodes.as_ref().is_none_or(|rule| rule.includes(node))
+        {
             return;
         }
         let at = slot as usize;

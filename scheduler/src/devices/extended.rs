@@ -35,7 +35,7 @@ pub(crate) fn extended_requests(spec: &PodSpec) -> Vec<ExtendedRequest> {
         all.extend(extended.map(|(at, (resource, count))| ExtendedRequest {
             name: format!("container-{index}-request-{at}"),
             container: container.name.clone(),
-            is_temporary: lifetime == ContainerLifetime::InItsTurn,
+            is_temporary: lifetime == ContainerLifetime::Init,
             resource: resource.clone(),
             count: amount(count).as_i64(),
         }));

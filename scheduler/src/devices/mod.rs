@@ -220,8 +220,8 @@ impl DeviceCache {
         for named in info.devices() {
             let name = match named {
                 PodClaimRef::None => continue,
-                PodClaimRef::Awaited => return Err(format!("pod \"{pod}\": ResourceClaim not created yet")),
-                PodClaimRef::Given(name) | PodClaimRef::Made(name) => name,
+                PodClaimRef::Pending => return Err(format!("pod \"{pod}\": ResourceClaim not created yet")),
+                PodClaimRef::Named(name) | PodClaimRef::Generated(name) => name,
             };
             let key = ObjectKey::new(pod.namespace.as_str(), name.as_str());
             let cached = self.claims.get(&key);
@@ -230,7 +230,7 @@ impl DeviceCache {
             if claim.is_deleting() {
                 return Err(format!("resourceclaim {name:?} is being deleted"));
             }
-            if matches!(named, PodClaimRef::Made(_)) && !claim::is_generated_for(claim, uid) {
+            if matches!(named, PodClaimRef::Generated(_)) && !claim::is_generated_for(claim, uid) {
                 return Err(format!(
                     "ResourceClaim {key} was not created for pod {pod} (pod is not owner)"
                 ));
@@ -274,7 +274,11 @@ impl DeviceCache {
         node: &NodeInfo,
     ) -> Result<Vec<ClaimBinding>, String> {
         let (pod, site) = (needs.pod, node.site());
-        if !needs.allocated.iter().all(|cached| is_available_on(&cached.claim, site)) {
+        if !needs
+            .allocated
+            .iter()
+            .all(|cached| is_available_on(&cached.claim, site))
+        {
             return Err("resourceclaim not available on the node".into());
         }
         let unready = needs.allocated.iter().filter(|cached| {

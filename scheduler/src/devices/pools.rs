@@ -280,7 +280,9 @@ mod tests {
             "driver": "d.example.com", "devices": devices,
             "pool": {"name": "p", "generation": generation, "resourceSliceCount": count},
         });
-        spec.as_object_mut().unwrap().extend(placement.as_object().unwrap().clone());
+        spec.as_object_mut()
+            .unwrap()
+            .extend(placement.as_object().unwrap().clone());
         let slice = json!({"metadata": {"name": name}, "spec": spec});
         Event::Added(Arc::new(serde_json::from_value(slice).unwrap()))
     }

@@ -56,7 +56,7 @@ fn pod_with(claims: Vec<PodClaimRef>) -> PodInfo {
     let mut pod = PodInfo::new(
         &serde_json::from_value(json!({"metadata": {"namespace": "n", "name": "p", "uid": "p"}})).unwrap(),
     );
-    Arc::make_mut(pod.wishes.as_mut().unwrap()).devices = claims;
+    Arc::make_mut(pod.pending.as_mut().unwrap()).devices = claims;
     pod
 }
 
@@ -65,7 +65,7 @@ fn placed(devices: &DeviceCache, names: &[&str], on: &str) -> Result<Vec<ClaimBi
     let pod = pod_with(
         names
             .iter()
-            .map(|name| PodClaimRef::Given((*name).to_owned()))
+            .map(|name| PodClaimRef::Named((*name).to_owned()))
             .collect(),
     );
     let needs = devices.pod_claims(&pod)?.expect("it has claims");
@@ -197,7 +197,7 @@ fn device_is_allocated_only_once() {
         None,
         "only the pod is missing"
     );
-    let pod = pod_with(vec![PodClaimRef::Given("c".into())]);
+    let pod = pod_with(vec![PodClaimRef::Named("c".into())]);
     assert!(devices.claim_to_deallocate(&pod).is_some());
 
     let gone = devices.claims[&ObjectKey::new("n", "c")].claim.clone();
@@ -211,17 +211,17 @@ fn unsatisfiable_claims_report_a_reason() {
     devices.on_claim_event(&claim("c", json!({"requests": [exactly("r", "none", 1)]})));
     devices.on_claim_event(&claim("broken", json!({"requests": [exactly("r", "broken", 1)]})));
     for (named, expected) in [
-        (PodClaimRef::Awaited, "pod \"n/p\": ResourceClaim not created yet"),
+        (PodClaimRef::Pending, "pod \"n/p\": ResourceClaim not created yet"),
         (
-            PodClaimRef::Given("absent".into()),
+            PodClaimRef::Named("absent".into()),
             "resourceclaim.resource.k8s.io \"absent\" not found",
         ),
         (
-            PodClaimRef::Given("c".into()),
+            PodClaimRef::Named("c".into()),
             "request r: device class none does not exist",
         ),
         (
-            PodClaimRef::Made("c".into()),
+            PodClaimRef::Generated("c".into()),
             "ResourceClaim n/c was not created for pod n/p (pod is not owner)",
         ),
     ] {

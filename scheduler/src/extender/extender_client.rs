@@ -28,15 +28,15 @@ pub struct ExtenderClient {
 struct Extender {
     settings: ExtenderConfig,
     caller: ExtenderTransport,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl Extender {
     async fn call(&self, verb: &str, question: &Value) -> Result<Value, String> {
         let response = self.caller.call(verb, question).await;
         match &response {
-            Ok(_) => self.trouble.succeeded(),
-            Err(error) => self.trouble.failed(error),
+            Ok(_) => self.failure_log.succeeded(),
+            Err(error) => self.failure_log.failed(error),
         }
         response
     }
@@ -66,7 +66,7 @@ impl ExtenderClient {
             Ok(Extender {
                 settings: settings.clone(),
                 caller: ExtenderTransport::new(settings)?,
-                trouble: FailureLog::new(
+                failure_log: FailureLog::new(
                     "call an extender",
                     "check that it is running and that its urlPrefix is correct",
                 ),

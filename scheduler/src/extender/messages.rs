@@ -34,7 +34,10 @@ pub(crate) fn parse_filter_result(response: &Value, by_name: bool) -> Result<(Ve
     let left = match names().filter(|_| by_name) {
         Some(names) => names.iter().map(text).collect::<Result<_, _>>()?,
         None => {
-            let items = field(field(response, "Nodes"), "items").as_array().into_iter().flatten();
+            let items = field(field(response, "Nodes"), "items")
+                .as_array()
+                .into_iter()
+                .flatten();
             let names = items.map(|node| text(field(field(node, "metadata"), "name")));
             names.collect::<Result<_, _>>()?
         }
@@ -114,15 +117,23 @@ pub(crate) fn parse_preemption_result(
     response: &Value,
     pods: &[(String, Vec<Arc<PodInfo>>)],
 ) -> Result<Vec<PreemptionCandidate>, String> {
-    let by_node = field(response, "NodeNameToMetaVictims").as_object().into_iter().flatten();
+    let by_node = field(response, "NodeNameToMetaVictims")
+        .as_object()
+        .into_iter()
+        .flatten();
     let one = |(node, node_victims): (&String, &Value)| {
         let node_pods = pods.iter().find(|(name, _)| name == node);
-        let (_, node_pods) = node_pods.ok_or_else(|| format!("response names node {node:?}, which was not in the request"))?;
-        let victims = field(node_victims, "Pods").as_array().into_iter().flatten().map(|victim| {
-            let uid = text(field(victim, "UID"))?;
-            let existing = node_pods.iter().find(|pod| pod.uid() == uid).cloned();
-            existing.ok_or_else(|| format!("response names pod {uid:?}, which is not on node {node:?}"))
-        });
+        let (_, node_pods) =
+            node_pods.ok_or_else(|| format!("response names node {node:?}, which was not in the request"))?;
+        let victims = field(node_victims, "Pods")
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|victim| {
+                let uid = text(field(victim, "UID"))?;
+                let existing = node_pods.iter().find(|pod| pod.uid() == uid).cloned();
+                existing.ok_or_else(|| format!("response names pod {uid:?}, which is not on node {node:?}"))
+            });
         let victims = victims.collect::<Result<_, String>>()?;
         let broken_budgets = field(node_victims, "NumPDBViolations").as_u64().unwrap_or(0);
         Ok(PreemptionCandidate {

@@ -33,7 +33,7 @@ impl Scorer for ImageLocality {
     }
 
     fn prepare<'a>(&self, cycle: CycleContext<'a>, _: &[&'a NodeInfo]) -> Option<Box<dyn NodeScore + 'a>> {
-        let details = cycle.pod.wishes.as_ref()?;
+        let details = cycle.pod.pending.as_ref()?;
         let images = details.images.iter().filter(|image| !image.is_empty());
         let names: Vec<String> = images.map(|image| normalized(image)).collect();
         let cluster = cycle.cluster;

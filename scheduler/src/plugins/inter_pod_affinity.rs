@@ -46,9 +46,13 @@ impl Filter for InterPodAffinity {
     }
 
     fn prepare<'a>(&self, cycle: CycleContext<'a>) -> Option<Box<dyn NodeCheck + 'a>> {
-        let (counts, queries) = (cycle.cluster.counts(), cycle.asked);
+        let (counts, queries) = (cycle.cluster.counts(), cycle.queries);
         let mut check = InterPodAffinityCheck {
-            wanted: queries.required.iter().map(|question| counts.lookup(*question)).collect(),
+            wanted: queries
+                .required
+                .iter()
+                .map(|question| counts.lookup(*question))
+                .collect(),
             avoided: queries
                 .forbidden
                 .iter()
@@ -65,7 +69,7 @@ impl Filter for InterPodAffinity {
             .pod
             .affinity
             .as_ref()
-            .and_then(|affinity| affinity.company.as_ref());
+            .and_then(|affinity| affinity.required_selection.as_ref());
         check.may_be_first = company.is_some_and(|company| counts.matches(company, cycle.pod))
             && check.wanted.iter().all(|company| company.is_empty());
         Some(Box::new(check))
@@ -89,14 +93,15 @@ impl Filter for InterPodAffinity {
     fn should_requeue(&self, pod: &PodInfo, change: &ClusterEvent<'_>, cluster: &ClusterCache) -> bool {
         let (own, counts) = (pod.affinity.as_deref(), cluster.counts());
         let is_company = |other: &PodInfo| {
-            let company = own.and_then(|own| own.company.as_ref());
+            let company = own.and_then(|own| own.required_selection.as_ref());
             company.is_some_and(|company| counts.matches(company, other))
         };
         let any_matches =
             |terms: &[AffinityTerm], other: &PodInfo| terms.iter().any(|term| counts.matches(&term.pods, other));
         let is_in_the_way = |other: &PodInfo| {
             let theirs = other.affinity.as_deref();
-            own.is_some_and(|own| any_matches(&own.forbidden, other)) || theirs.is_some_and(|it| any_matches(&it.forbidden, pod))
+            own.is_some_and(|own| any_matches(&own.forbidden, other))
+                || theirs.is_some_and(|it| any_matches(&it.forbidden, pod))
         };
         match change {
             ClusterEvent::PodPlaced(other) => is_company(other),
@@ -151,7 +156,7 @@ impl Scorer for InterPodAffinity {
     }
 
     fn prepare<'a>(&self, cycle: CycleContext<'a>, _: &[&'a NodeInfo]) -> Option<Box<dyn NodeScore + 'a>> {
-        let (counts, queries) = (cycle.cluster.counts(), cycle.asked);
+        let (counts, queries) = (cycle.cluster.counts(), cycle.queries);
         if self.only_own_preferences && queries.preferred.is_empty() {
             return None;
         }
@@ -163,7 +168,9 @@ impl Scorer for InterPodAffinity {
         let needed = needed.filter(|(_, weight)| *weight > 0);
         let ratings = InterPodAffinityScore {
             own: own.filter(|(others, _)| !others.is_empty()).collect(),
-            theirs: needed.chain(counts.preferring(queries).map(|terms| (terms, 1))).collect(),
+            theirs: needed
+                .chain(counts.preferring(queries).map(|terms| (terms, 1)))
+                .collect(),
         };
         let any = !ratings.own.is_empty() || !ratings.theirs.is_empty();
         any.then(|| Box::new(ratings) as Box<dyn NodeScore>)
@@ -245,7 +252,7 @@ mod tests {
         let cycle = CycleContext {
             pod: &db,
             cluster: &cluster,
-            asked: &queries,
+            queries: &queries,
         };
         let score = |required_weight, only_own_preferences| {
             let plugin = InterPodAffinity {

@@ -27,11 +27,15 @@ impl Filter for TopologySpread {
 
     fn prepare<'a>(&self, cycle: CycleContext<'a>) -> Option<Box<dyn NodeCheck + 'a>> {
         let hard = &cycle.pod.spread()?.hard;
-        let limits = hard.iter().zip(&cycle.asked.hard_spread).map(|(constraint, question)| {
-            let pods = cycle.cluster.counts().lookup(*question);
-            let max_pods = constraint.max_skew + pods.min_count(constraint.min_domains) - i64::from(constraint.has_self);
-            (pods, max_pods)
-        });
+        let limits = hard
+            .iter()
+            .zip(&cycle.queries.hard_spread)
+            .map(|(constraint, question)| {
+                let pods = cycle.cluster.counts().lookup(*question);
+                let max_pods =
+                    constraint.max_skew + pods.min_count(constraint.min_domains) - i64::from(constraint.has_self);
+                (pods, max_pods)
+            });
         let limits: Vec<_> = limits.collect();
         (!limits.is_empty()).then(|| Box::new(TopologySpreadCheck { limits }) as Box<dyn NodeCheck>)
     }
@@ -118,7 +122,7 @@ impl Scorer for TopologySpread {
     fn prepare<'a>(&self, cycle: CycleContext<'a>, feasible: &[&'a NodeInfo]) -> Option<Box<dyn NodeScore + 'a>> {
         let spread = cycle.pod.spread().filter(|spread| !spread.soft.is_empty())?;
         let answers: Vec<_> = cycle
-            .asked
+            .queries
             .soft_spread
             .iter()
             .map(|it| cycle.cluster.counts().lookup(*it))
@@ -268,7 +272,7 @@ mod tests {
             let cycle = CycleContext {
                 pod: &wanted,
                 cluster: &cluster,
-                asked: &queries,
+                queries: &queries,
             };
             let nodes: Vec<&NodeInfo> = cluster.nodes().iter().collect();
             let scorer = Scorer::prepare(&TopologySpread, cycle, &nodes).unwrap();

@@ -29,7 +29,7 @@ pub struct PluginArguments {
     /// Default spread constraints; `None` means upstream's soft spreading over hosts and zones.
     pub spread: Option<Vec<TopologySpreadConstraint>>,
     /// Arguments of `InterPodAffinity`.
-    pub company: InterPodAffinity,
+    pub inter_pod_affinity: InterPodAffinity,
     /// Limits the number of preemption candidates.
     pub shortlist: CandidateLimit,
     /// Volume bind timeout; `None` means upstream's default.
@@ -198,7 +198,7 @@ impl PluginArguments {
                         "args.hardPodAffinityWeight: expected a number from 0 to 100, found {weight}"
                     ));
                 }
-                self.company = InterPodAffinity {
+                self.inter_pod_affinity = InterPodAffinity {
                     required_weight: weight,
                     only_own_preferences: parsed.ignore_preferred_terms_of_existing_pods,
                 };

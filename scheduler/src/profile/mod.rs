@@ -58,7 +58,7 @@ impl SchedulingProfile {
             Box::new(VolumeRestrictions),
             Box::new(VolumeLimits),
             Box::new(TopologySpread),
-            Box::new(arguments.company.clone()),
+            Box::new(arguments.inter_pod_affinity.clone()),
             Box::new(VolumeBinding),
             Box::new(DynamicResources),
             Box::new(NodeDeclaredFeatures),
@@ -76,7 +76,7 @@ impl SchedulingProfile {
             }),
             Box::new(ImageLocality),
             Box::new(TopologySpread),
-            Box::new(arguments.company.clone()),
+            Box::new(arguments.inter_pod_affinity.clone()),
             Box::new(arguments.storage.clone()),
             Box::new(DynamicResources),
         ];

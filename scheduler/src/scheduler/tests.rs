@@ -170,7 +170,7 @@ fn failed_binding_frees_capacity_and_is_retried() {
         SchedulerInput::Bound {
             key,
             uid: pod("a").info().uid().to_owned(),
-            outcome: Err(BindError::Moot),
+            outcome: Err(BindError::Obsolete),
         },
         later,
     );
@@ -296,7 +296,7 @@ fn pod_recreated_during_binding_is_scheduled() {
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(old.clone())), now);
     assert_eq!(placements(&mut scheduler, now), ["db-0 on n"]);
     scheduler.handle_input(updated(old.clone(), new.clone()), now);
-    scheduler.handle_input(bound(&old, Err(BindError::Moot)), now);
+    scheduler.handle_input(bound(&old, Err(BindError::Obsolete)), now);
     assert_eq!(placements(&mut scheduler, now), ["db-0 on n"]);
     scheduler.handle_input(bound(&old, Err(BindError::Failed)), now);
     scheduler.handle_input(bound(&new, Ok(())), now);
@@ -613,7 +613,7 @@ fn apparently_bound_pod_keeps_its_capacity() {
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(first.clone())), now);
     assert_eq!(placements(&mut scheduler, now), ["first on n"]);
     scheduler.handle_input(add("second", "1"), now);
-    scheduler.handle_input(bound(&first, Err(BindError::Moot)), now);
+    scheduler.handle_input(bound(&first, Err(BindError::Obsolete)), now);
     assert_eq!(placements(&mut scheduler, now), [""; 0]);
     let leaving = pod("first").cpu("1").terminating().info();
     scheduler.handle_input(updated(first, leaving), now);
@@ -704,7 +704,8 @@ fn left(nodes: &[(&str, i64)]) -> Result<ExtenderResponse, String> {
 #[test]
 fn extenders_do_not_block_other_pods() {
     let gpu = "example.com/gpu";
-    let entries = serde_json::json!({"urlPrefix": "http://gpu", "filterVerb": "f", "managedResources": [{"name": gpu}]});
+    let entries =
+        serde_json::json!({"urlPrefix": "http://gpu", "filterVerb": "f", "managedResources": [{"name": gpu}]});
     let (mut scheduler, now) = with_extender(entries);
     for name in ["a", "b", "c"] {
         let node = node(name).cpu("1").allocatable(gpu, "8").build();
@@ -726,13 +727,25 @@ fn extenders_do_not_block_other_pods() {
     );
     assert!(scheduler.schedule_one(now).is_none(), "that was another question");
     let response = left(&[("a", 0), ("b", 1000)]);
-    scheduler.handle_input(SchedulerInput::Answered { number, answer: response }, now);
+    scheduler.handle_input(
+        SchedulerInput::Answered {
+            number,
+            answer: response,
+        },
+        now,
+    );
     assert!(matches!(scheduler.schedule_one(now), Some(SchedulingDecision::Bind { node, .. }) if node == "b"));
 
     let (name, request, number) = question(&mut scheduler, now);
     assert!(matches!(request, ExtenderRequest::Nodes(nodes) if nodes.len() == 2) && name == "second");
     let response = left(&[]);
-    scheduler.handle_input(SchedulerInput::Answered { number, answer: response }, now);
+    scheduler.handle_input(
+        SchedulerInput::Answered {
+            number,
+            answer: response,
+        },
+        now,
+    );
     let Some(SchedulingDecision::Explain { why, .. }) = scheduler.schedule_one(now) else {
         panic!("it has a node");
     };
@@ -745,7 +758,13 @@ fn extenders_do_not_block_other_pods() {
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(pod("other").on("a").info())), now);
     let (_, _, number) = question(&mut scheduler, now + SECOND);
     let response = Err("extender http://gpu/f: no answer".to_owned());
-    scheduler.handle_input(SchedulerInput::Answered { number, answer: response }, now + SECOND);
+    scheduler.handle_input(
+        SchedulerInput::Answered {
+            number,
+            answer: response,
+        },
+        now + SECOND,
+    );
     let Some(SchedulingDecision::Explain { why, .. }) = scheduler.schedule_one(now + SECOND) else {
         panic!("it has a node");
     };
@@ -783,6 +802,12 @@ fn extenders_choose_preemption_victims() {
     candidates.retain(|(candidate, _)| candidate.preemption.node == "b");
     let response = candidates.into_iter().map(|(candidate, _)| candidate).collect();
     let response = Ok(ExtenderResponse::Victims(response));
-    scheduler.handle_input(SchedulerInput::Answered { number, answer: response }, now);
+    scheduler.handle_input(
+        SchedulerInput::Answered {
+            number,
+            answer: response,
+        },
+        now,
+    );
     assert_eq!(preempted(&mut scheduler, now), Some(("b".into(), vec!["old-b".into()])));
 }

@@ -59,7 +59,7 @@ pub(crate) enum ClaimRule {
     /// Requires a claim to have this value.
     Value { claim: String, value: String },
     /// An expression that must be true, and its error message.
-    Holds(ConfigExpression, String),
+    Expression(ConfigExpression, String),
 }
 
 #[derive(Clone, Debug)]
@@ -386,7 +386,7 @@ impl JwtAuthenticatorFile {
                 (true, false) => {
                     let compiled = ConfigExpression::new(&rule.expression, "claims", claims(), ExpectedType::Bool);
                     let compiled = compiled.map_err(|what| format!("{at}.expression: {what}"))?;
-                    ClaimRule::Holds(compiled, rule.message.clone())
+                    ClaimRule::Expression(compiled, rule.message.clone())
                 }
                 (false, false) => return Err(format!("{at}: claim and expression can't both be set")),
                 (true, true) => return Err(format!("{at}: claim or expression is required")),
@@ -431,7 +431,7 @@ impl IssuerConfig {
             return Ok(());
         }
         let rules = self.rules.iter().filter_map(|rule| match rule {
-            ClaimRule::Holds(expression, _) => Some(expression),
+            ClaimRule::Expression(expression, _) => Some(expression),
             _ => None,
         });
         let extra = self.extra.iter().map(|(_, expression)| expression);

@@ -37,7 +37,8 @@ pub async fn impersonate(
     request: Option<&RequestAttributes>,
     authorizer: &dyn Authorizer,
 ) -> Result<Option<Impersonation>, Error> {
-    let is_impersonation_header = |name: &HeaderName| [USER, GROUP, UID].contains(name) || name.as_str().starts_with(EXTRA);
+    let is_impersonation_header =
+        |name: &HeaderName| [USER, GROUP, UID].contains(name) || name.as_str().starts_with(EXTRA);
     if !headers.keys().any(is_impersonation_header) {
         return Ok(None);
     }

@@ -189,7 +189,9 @@ impl PublicKey {
                     ("ES512", 133) => return verify_p521(point, message, signature).is_ok(),
                     _ => return false,
                 };
-                UnparsedPublicKey::new(verifier, point).verify(message, signature).is_ok()
+                UnparsedPublicKey::new(verifier, point)
+                    .verify(message, signature)
+                    .is_ok()
             }
             KeyMaterial::Rsa { n, e } => {
                 let verifier: &'static RsaParameters = match algorithm {

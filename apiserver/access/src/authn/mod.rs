@@ -76,7 +76,7 @@ pub struct AuthenticatorChain {
 struct VerifiedCertificate {
     until: Instant,
     /// Certificate expiry, Unix seconds.
-    ends: i64,
+    not_after: i64,
     user: UserInfo,
 }
 
@@ -130,7 +130,7 @@ impl AuthenticatorChain {
         if let Some(cached) = self.verified.lock().get(&key)
             && now < cached.until
         {
-            self.observe_expiry(cached.ends);
+            self.observe_expiry(cached.not_after);
             return Ok(cached.user.clone());
         }
         let identity = self.tls.authenticate(chain).map_err(|error| {
@@ -157,7 +157,7 @@ impl AuthenticatorChain {
         if verified.len() < MAX_CACHED_CERTIFICATES {
             let cached = VerifiedCertificate {
                 until: now + CERTIFICATE_TTL,
-                ends,
+                not_after: ends,
                 user: user.clone(),
             };
             verified.insert(key, cached);

@@ -151,7 +151,9 @@ impl OidcIssuer {
         }
         let failed = |why: String| format!("while getting distributed claim {claim:?}: {why}");
         let response = self.keys.get(endpoint, headers).await.map_err(failed)?;
-        let token = std::str::from_utf8(&response).map_err(|e| failed(e.to_string()))?.trim();
+        let token = std::str::from_utf8(&response)
+            .map_err(|e| failed(e.to_string()))?
+            .trim();
         let unverified = jwt::claims(token).map_err(|e| failed(e.to_string()))?;
         let keys = self.keys_of(issuer_url(&unverified).unwrap_or_default());
         let mut found = self.verify(&keys, token).await.map_err(failed)?;
@@ -213,7 +215,7 @@ fn check_rules(config: &IssuerConfig, claims: &Value) -> Result<(), String> {
                     ));
                 }
             },
-            ClaimRule::Holds(expression, message) => {
+            ClaimRule::Expression(expression, message) => {
                 if !expression.eval_bool(claims)? {
                     return Err(match message.as_str() {
                         "" => format!("validation expression '{}' failed", expression.text()),

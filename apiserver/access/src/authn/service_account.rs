@@ -253,13 +253,16 @@ impl ServiceAccountTokens {
         let account = account.ok_or_else(|| Error::not_found(&GroupResource::new("", "serviceaccounts"), name))?;
         let (requested, uid) = (text(&request, "/metadata/uid"), text(&account, "/metadata/uid"));
         if !requested.is_empty() && requested != uid {
-            let why =
-                format!("the UID in the token request ({requested}) does not match the UID of the service account ({uid})");
+            let why = format!(
+                "the UID in the token request ({requested}) does not match the UID of the service account ({uid})"
+            );
             let resource = GroupResource::new("authentication.k8s.io", "TokenRequest");
             return Err(Error::conflict(&resource, name, why));
         }
         let requested_lifetime = lifetime(&request)?;
-        let lifetime = self.longest.map_or(requested_lifetime, |longest| requested_lifetime.min(longest));
+        let lifetime = self
+            .longest
+            .map_or(requested_lifetime, |longest| requested_lifetime.min(longest));
         let mut warnings = Vec::new();
         if lifetime < requested_lifetime {
             warnings.push(format!(

@@ -119,8 +119,16 @@ fn read(status: &Value, audiences: &[String], own: &[String]) -> Result<Option<A
     };
     let token_audiences = strings(&status["audiences"]);
     // Without audiences in the response, the token is valid only for the API.
-    let token_audiences = if token_audiences.is_empty() { own } else { &token_audiences };
-    let common: Vec<String> = audiences.iter().filter(|a| token_audiences.contains(a)).cloned().collect();
+    let token_audiences = if token_audiences.is_empty() {
+        own
+    } else {
+        &token_audiences
+    };
+    let common: Vec<String> = audiences
+        .iter()
+        .filter(|a| token_audiences.contains(a))
+        .cloned()
+        .collect();
     if common.is_empty() && !audiences.is_empty() {
         return Ok(None);
     }

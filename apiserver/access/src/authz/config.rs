@@ -139,8 +139,9 @@ fn webhook_from_flags(s: &AuthorizationSettings, outgoing: &Egress) -> Result<We
     let path = s.authorization_webhook_config_file.as_deref().ok_or_else(|| {
         ConfigError::Usage("--authorization-webhook-config-file is required for the mode Webhook".into())
     })?;
-    let ttl =
-        |flag: &str, configured: &Option<String>, default: &str| parse_duration_flag(flag, configured.as_deref().unwrap_or(default));
+    let ttl = |flag: &str, configured: &Option<String>, default: &str| {
+        parse_duration_flag(flag, configured.as_deref().unwrap_or(default))
+    };
     let version = s.authorization_webhook_version.as_deref().unwrap_or("v1beta1");
     if !matches!(version, "v1" | "v1beta1") {
         let why = format!("--authorization-webhook-version: expected v1 or v1beta1, found {version:?}");
@@ -215,11 +216,12 @@ impl WebhookFile {
                 .filter(|d| !d.is_zero())
                 .ok_or_else(|| format!("{field}: expected a duration such as 30s, found {text:?}"))
         };
-        let ttl = |field: &str, configured: &Option<String>, caches: Option<bool>, default: u64| match (configured, caches) {
-            (_, Some(false)) => Ok(Duration::ZERO),
-            (Some(text), _) => time(field, text),
-            (None, _) => Ok(Duration::from_secs(default)),
-        };
+        let ttl =
+            |field: &str, configured: &Option<String>, caches: Option<bool>, default: u64| match (configured, caches) {
+                (_, Some(false)) => Ok(Duration::ZERO),
+                (Some(text), _) => time(field, text),
+                (None, _) => Ok(Duration::from_secs(default)),
+            };
         let timeout = time("timeout", &self.timeout)?;
         if timeout > Duration::from_secs(30) {
             return Err("timeout: must be <= 30s".into());

@@ -250,8 +250,12 @@ mod tests {
     #[tokio::test]
     async fn reviews_are_evaluated() {
         let review_for = |verb: &str| json!({"spec": {"resourceAttributes": {"verb": verb, "resource": "pods", "namespace": "dev"}}});
-        let status =
-            async |verb: &str| ask("amy", "selfsubjectaccessreviews", "", review_for(verb)).await.unwrap()["status"].clone();
+        let status = async |verb: &str| {
+            ask("amy", "selfsubjectaccessreviews", "", review_for(verb))
+                .await
+                .unwrap()["status"]
+                .clone()
+        };
         assert_eq!(
             status("get").await,
             json!({"allowed": true, "reason": "RBAC: allowed by ClusterRoleBinding \"b\" of ClusterRole \"pods\" to User \"amy\""})

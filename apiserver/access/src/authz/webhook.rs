@@ -44,9 +44,9 @@ pub(crate) struct WebhookAuthorizer {
     config: AuthzWebhookConfig,
     answers: Mutex<HashMap<[u8; 32], (Instant, AuthorizationDecision)>>,
     /// Rate-limits logging of call failures.
-    told: FailureLatch,
+    call_failures: FailureLatch,
     /// Rate-limits logging of match condition errors.
-    odd: FailureLatch,
+    condition_failures: FailureLatch,
 }
 
 impl WebhookAuthorizer {
@@ -55,8 +55,8 @@ impl WebhookAuthorizer {
             remote,
             config,
             answers: Mutex::default(),
-            told: FailureLatch::default(),
-            odd: FailureLatch::default(),
+            call_failures: FailureLatch::default(),
+            condition_failures: FailureLatch::default(),
         }
     }
 
@@ -67,7 +67,7 @@ impl WebhookAuthorizer {
             Ok(false) => return AuthorizationDecision::NoOpinion(String::new()),
             Err(why) => {
                 // Only some requests fail, so log once per configuration.
-                if self.odd.record_failure() {
+                if self.condition_failures.record_failure() {
                     tracing::warn!(
                         authorizer = self.config.name,
                         why,
@@ -88,7 +88,7 @@ impl WebhookAuthorizer {
         let decision = match self.call_webhook(&spec).await {
             Ok(decision) => decision,
             Err(why) => {
-                if self.told.record_failure() {
+                if self.call_failures.record_failure() {
                     tracing::warn!(
                         authorizer = self.config.name,
                         why,
@@ -98,7 +98,7 @@ impl WebhookAuthorizer {
                 return self.failed(why);
             }
         };
-        if self.told.record_success() {
+        if self.call_failures.record_success() {
             tracing::info!(
                 authorizer = self.config.name,
                 "the authorization webhook is responding again"

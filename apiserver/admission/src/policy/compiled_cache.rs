@@ -20,7 +20,7 @@ pub(super) struct CompiledCache<T> {
 }
 
 struct CompiledSnapshot<T> {
-    known: HashMap<Arc<str>, (Revision, Arc<T>)>,
+    by_key: HashMap<Arc<str>, (Revision, Arc<T>)>,
     all: Arc<[Arc<T>]>,
 }
 
@@ -30,7 +30,7 @@ impl<T> CompiledCache<T> {
         Self {
             resource,
             compile,
-            current: Mutex::new(CompiledSnapshot { known: cached, all }),
+            current: Mutex::new(CompiledSnapshot { by_key: cached, all }),
         }
     }
 
@@ -48,9 +48,9 @@ impl<T> CompiledCache<T> {
         let listed = store.list(query).await.map_err(store_error)?;
         let mut current = self.current.lock();
         let cached = |(key, revision): (&Arc<str>, Revision)| {
-            current.known.get(key).is_some_and(|(cached, _)| *cached == revision)
+            current.by_key.get(key).is_some_and(|(cached, _)| *cached == revision)
         };
-        let unchanged = listed.entries.len() == current.known.len()
+        let unchanged = listed.entries.len() == current.by_key.len()
             && listed.entries.iter().all(|entry| cached((&entry.key, entry.revision)));
         if unchanged {
             return Ok(current.all.clone());
@@ -58,7 +58,7 @@ impl<T> CompiledCache<T> {
         let mut next = HashMap::new();
         let mut all = Vec::new();
         for entry in &listed.entries {
-            let compiled = match current.known.get(&entry.key) {
+            let compiled = match current.by_key.get(&entry.key) {
                 Some((revision, compiled)) if *revision == entry.revision => compiled.clone(),
                 _ => Arc::new((self.compile)(&kind.stored_value(entry)?)),
             };
@@ -66,7 +66,7 @@ impl<T> CompiledCache<T> {
             all.push(compiled);
         }
         *current = CompiledSnapshot {
-            known: next,
+            by_key: next,
             all: all.into(),
         };
         Ok(current.all.clone())

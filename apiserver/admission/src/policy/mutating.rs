@@ -60,7 +60,7 @@ impl AdmissionPlugin for MutatingAdmissionPolicies {
         let mut round = MutationPass {
             cx,
             request,
-            asked: &requested,
+            requested: &requested,
             faults: Vec::new(),
         };
         // Match policies before any of them mutates the object.
@@ -144,7 +144,7 @@ enum MutationFailure {
 struct MutationPass<'r> {
     cx: &'r PluginContext,
     request: &'r AdmissionRequest<'r>,
-    asked: &'r RequestForm,
+    requested: &'r RequestForm,
     faults: Vec<MutationDenial>,
 }
 
@@ -176,7 +176,7 @@ impl MutationPass<'_> {
         object: &Value,
         invocations: &mut Vec<Invocation<'p>>,
     ) {
-        let (cx, request, requested) = (self.cx, self.request, self.asked);
+        let (cx, request, requested) = (self.cx, self.request, self.requested);
         if bindings.is_empty() {
             return;
         }
@@ -234,7 +234,7 @@ impl MutationPass<'_> {
     ) -> Result<bool, Error> {
         let Invocation { policy, binding, .. } = invocation;
         let (cx, request, form) = (self.cx, self.request, &invocation.form);
-        let about = review::request_metadata(request, self.asked, form);
+        let about = review::request_metadata(request, self.requested, form);
         let old = form.convert_object(cx, request.old.unwrap_or(&Value::Null)).await?;
         let mut shown = form.convert_object(cx, object).await?;
         let more = (namespace, &invocation.param);
@@ -307,7 +307,7 @@ impl MutationPass<'_> {
         if !unknown.is_empty() {
             return Err(server(strict_error(&unknown, false)));
         }
-        let taken = form.convert_back(self.cx, self.asked, &changed, object).await;
+        let taken = form.convert_back(self.cx, self.requested, &changed, object).await;
         let mut new = taken.map_err(|error| match is_patch {
             true => server(error.message),
             false => MutationFailure::Policy(error.message.into()),

@@ -105,7 +105,7 @@ impl AdmissionPlugin for ValidatingAdmissionPolicies {
             let round = ValidationPass {
                 cx,
                 request,
-                asked: &requested,
+                requested: &requested,
                 object,
                 policy,
                 failures: &failures,
@@ -161,7 +161,7 @@ struct AuditedFailure {
 struct ValidationPass<'r> {
     cx: &'r PluginContext,
     request: &'r AdmissionRequest<'r>,
-    asked: &'r RequestForm,
+    requested: &'r RequestForm,
     object: &'r Value,
     policy: &'r ValidatingPolicy,
     failures: &'r Mutex<Vec<AuditedFailure>>,
@@ -197,7 +197,7 @@ impl ValidationPass<'_> {
         let common = &self.policy.common;
         let form = match common
             .scope
-            .matching_form(self.cx, self.request, self.asked, self.object)
+            .matching_form(self.cx, self.request, self.requested, self.object)
             .await
         {
             Ok(Some(form)) => form,
@@ -208,14 +208,14 @@ impl ValidationPass<'_> {
         let old = form
             .convert_object(self.cx, self.request.old.unwrap_or(&Value::Null))
             .await?;
-        let about = review::request_metadata(self.request, self.asked, &form);
+        let about = review::request_metadata(self.request, self.requested, &form);
         let mut first: MaybeDenial = None;
         let mut annotations: BTreeMap<String, Vec<String>> = BTreeMap::new();
         let mut namespace = None;
         for binding in bindings {
             match binding
                 .scope
-                .matching_form(self.cx, self.request, self.asked, self.object)
+                .matching_form(self.cx, self.request, self.requested, self.object)
                 .await
             {
                 Ok(Some(_)) => {}

@@ -310,7 +310,9 @@ impl AdmissionWebhooks {
                 continue;
             }
             let (started, key_suffix) = (Instant::now(), format!("round_{}_index_{index}", u8::from(second)));
-            let outcome = self.mutate_by(cx, request, &requested, &invocation, object, &key_suffix).await;
+            let outcome = self
+                .mutate_by(cx, request, &requested, &invocation, object, &key_suffix)
+                .await;
             let mutation = MutationAnnotation {
                 configuration: &hook.configuration,
                 webhook: &hook.name,
@@ -341,7 +343,9 @@ impl AdmissionWebhooks {
         object: &mut Value,
         key_suffix: &str,
     ) -> Result<bool, WebhookFailure> {
-        let response = self.call(request, requested, invocation, WebhookPhase::Mutating).await?;
+        let response = self
+            .call(request, requested, invocation, WebhookPhase::Mutating)
+            .await?;
         if response.patch.trim_ascii().is_empty() {
             return Ok(false);
         }
@@ -407,7 +411,9 @@ impl AdmissionWebhooks {
         index: usize,
     ) -> Result<(), Error> {
         let started = Instant::now();
-        let outcome = self.call(request, requested, &invocation, WebhookPhase::Validating).await;
+        let outcome = self
+            .call(request, requested, &invocation, WebhookPhase::Validating)
+            .await;
         let note = format!("failed-open.validating.{AUDIT}/round_0_index_{index}");
         self.finish_call(
             request,

@@ -66,7 +66,8 @@ impl RuleWithOperations {
     fn resource(&self, attributes: &RuleAttributes<'_>) -> bool {
         self.resources.iter().any(|wanted| {
             let (resource, subresource) = wanted.split_once('/').unwrap_or((wanted, ""));
-            (resource == "*" || resource == attributes.resource) && (subresource == "*" || subresource == attributes.subresource)
+            (resource == "*" || resource == attributes.resource)
+                && (subresource == "*" || subresource == attributes.subresource)
         })
     }
 }

@@ -178,7 +178,8 @@ fn unfold(out: &mut Map<String, Value>) {
         return;
     }
     let both = json!([{"type": "integer"}, {"type": "string"}]);
-    let is_int_or_string = out.get("anyOf") == Some(&both) || out.get("allOf").and_then(|all| all.at("/0/anyOf")) == Some(&both);
+    let is_int_or_string =
+        out.get("anyOf") == Some(&both) || out.get("allOf").and_then(|all| all.at("/0/anyOf")) == Some(&both);
     if is_int_or_string {
         return;
     }

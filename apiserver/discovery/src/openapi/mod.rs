@@ -40,14 +40,14 @@ type DocumentKey = (OpenApiDialect, String, DocumentEncoding);
 /// A document and the kinds that it was built from.
 struct CachedDocument {
     document: OpenApiDocument,
-    of: Vec<Arc<ServedResource>>,
+    kinds: Vec<Arc<ServedResource>>,
 }
 
 #[derive(Default)]
 pub struct OpenApiCache {
     kept: Mutex<HashMap<DocumentKey, CachedDocument>>,
     /// Held while building, so that concurrent callers wait instead of building too.
-    making: Mutex<()>,
+    build_lock: Mutex<()>,
 }
 
 impl OpenApiCache {
@@ -126,14 +126,14 @@ impl OpenApiCache {
     fn cached(&self, key: &DocumentKey, of: &[Arc<ServedResource>]) -> Option<OpenApiDocument> {
         let kept = self.kept.lock();
         let cached = kept.get(key)?;
-        let same = cached.of.len() == of.len() && cached.of.iter().zip(of).all(|(a, b)| Arc::ptr_eq(a, b));
+        let same = cached.kinds.len() == of.len() && cached.kinds.iter().zip(of).all(|(a, b)| Arc::ptr_eq(a, b));
         same.then(|| cached.document.clone())
     }
 
     fn insert(&self, key: DocumentKey, of: &[Arc<ServedResource>], document: &OpenApiDocument) {
         let cached = CachedDocument {
             document: document.clone(),
-            of: of.to_vec(),
+            kinds: of.to_vec(),
         };
         self.kept.lock().insert(key, cached);
     }
@@ -148,7 +148,7 @@ impl OpenApiCache {
         if let Some(document) = self.cached(&key, of) {
             return Ok(document);
         }
-        let _making = self.making.lock();
+        let _making = self.build_lock.lock();
         if let Some(document) = self.cached(&key, of) {
             return Ok(document);
         }

@@ -200,7 +200,11 @@ async fn poll_availability(aggregator: Weak<Aggregator>, registry: Arc<Registry>
         let before = std::mem::replace(&mut *remote.health.lock(), now);
         aggregator.record_availability(&remote.name, &verdict, before.available);
         let written = write_condition(&registry, &remote.name, None, &verdict).await;
-        log_transition(&latch, &written, &format!("the condition of APIService {}", remote.name));
+        log_transition(
+            &latch,
+            &written,
+            &format!("the condition of APIService {}", remote.name),
+        );
         drop((aggregator, remote));
         tokio::time::sleep(if available {
             AVAILABLE_INTERVAL
@@ -315,14 +319,14 @@ mod tests {
     struct CountingStore {
         store: MemoryStore,
         lists: AtomicUsize,
-        looks: AtomicUsize,
+        reads: AtomicUsize,
     }
 
     #[async_trait]
     impl Store for CountingStore {
         async fn get(&self, key: &str, at: ReadAt) -> Result<Option<Arc<StoreEntry>>, StoreError> {
             if key == "core/services/default/ext" {
-                self.looks.fetch_add(1, Ordering::SeqCst);
+                self.reads.fetch_add(1, Ordering::SeqCst);
             }
             self.store.get(key, at).await
         }
@@ -364,7 +368,7 @@ mod tests {
         let counting = Arc::new(CountingStore {
             store: MemoryStore::new(api::codec::set_resource_version),
             lists: AtomicUsize::new(0),
-            looks: AtomicUsize::new(0),
+            reads: AtomicUsize::new(0),
         });
         let store: Arc<dyn Store> = counting.clone();
         let outgoing = Egress::new(store.clone());
@@ -386,7 +390,7 @@ mod tests {
 
         // The once-a-second check of a missing server must not list APIServices. All have their conditions by the
         // second check.
-        let looks = || counting.looks.load(Ordering::SeqCst);
+        let looks = || counting.reads.load(Ordering::SeqCst);
         let second = looks() + 2;
         until("nobody asks for the server", || looks() >= second).await;
         let lists = counting.lists.load(Ordering::SeqCst);

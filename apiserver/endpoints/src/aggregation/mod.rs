@@ -70,7 +70,7 @@ impl RemoteApiService {
         };
         let caller = roots(&spec).and_then(|roots| {
             outgoing.client(&EgressTarget {
-                place: Destination::Service(service.clone(), String::new()),
+                destination: Destination::Service(service.clone(), String::new()),
                 roots,
                 identity,
             })

@@ -34,14 +34,14 @@ const MAX_DURATION: Duration = Duration::from_secs(60);
 pub(super) struct Diagnoses {
     running: Arc<Semaphore>,
     /// One permit for each tenant and check, so that no tenant takes all of `running`.
-    turns: Mutex<HashMap<(String, String), Weak<Semaphore>>>,
+    tenant_permits: Mutex<HashMap<(String, String), Weak<Semaphore>>>,
 }
 
 impl Diagnoses {
     pub(super) fn new() -> Self {
         Self {
             running: Arc::new(Semaphore::new(MAX_RUNNING)),
-            turns: Mutex::default(),
+            tenant_permits: Mutex::default(),
         }
     }
 
@@ -52,7 +52,7 @@ impl Diagnoses {
             .rsplit_once(':')
             .filter(|_| user.name.starts_with("system:serviceaccount:"));
         let tenant = account.map_or(&*user.name, |(namespace, _)| namespace);
-        let mut turns = self.turns.lock();
+        let mut turns = self.tenant_permits.lock();
         turns.retain(|_, turn| turn.strong_count() > 0);
         let entry = turns.entry((tenant.into(), check.into())).or_default();
         let turn = entry.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(1)));

@@ -59,7 +59,7 @@ pub(crate) struct QueueSet {
     running: HashMap<RequestId, ExecutingRequest>,
     next_id: RequestId,
     virtual_time: f64,
-    looked: f64,
+    updated_at: f64,
 }
 
 #[derive(Debug, Default)]
@@ -91,7 +91,7 @@ impl Default for QueueSet {
             running: HashMap::new(),
             next_id: 0,
             virtual_time: 0.0,
-            looked: 0.0,
+            updated_at: 0.0,
         }
     }
 }
@@ -204,9 +204,9 @@ impl QueueSet {
         let active = self.queues.iter().filter(|queue| queue.is_active()).count();
         if active > 0 {
             let served = f64::from(self.limit.min(self.in_use + self.waiting_seats));
-            self.virtual_time += (now - self.looked).max(0.0) * served / active as f64;
+            self.virtual_time += (now - self.updated_at).max(0.0) * served / active as f64;
         }
-        self.looked = now;
+        self.updated_at = now;
     }
 
     fn begin(&mut self, id: RequestId, queue: Option<usize>, width: u32, now: f64) {

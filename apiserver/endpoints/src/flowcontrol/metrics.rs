@@ -15,7 +15,7 @@ const LABELS: &[&str] = &["priority_level", "flow_schema"];
 
 pub(crate) struct FlowControlMetrics {
     refused: IntCounterVec,
-    begun: IntCounterVec,
+    dispatched: IntCounterVec,
     queued: IntGaugeVec,
     running: IntGaugeVec,
     seats: IntGaugeVec,
@@ -28,7 +28,7 @@ pub(crate) struct FlowControlMetrics {
 #[derive(Clone)]
 pub(crate) struct FlowSchemaMetrics {
     refused: [IntCounter; 3],
-    begun: IntCounter,
+    dispatched: IntCounter,
     queued: IntGauge,
     running: IntGauge,
     seats: IntGauge,
@@ -82,7 +82,7 @@ impl FlowControlMetrics {
                 "Requests rejected by priority and fairness.",
                 &["priority_level", "flow_schema", "reason"],
             )?,
-            begun: counter(
+            dispatched: counter(
                 "dispatched_requests_total",
                 "Requests dispatched by priority and fairness.",
                 LABELS,
@@ -156,7 +156,7 @@ impl FlowControlMetrics {
                 refused(RejectReason::QueueFull),
                 refused(RejectReason::TimeOut),
             ],
-            begun: self.begun.with_label_values(&labels),
+            dispatched: self.dispatched.with_label_values(&labels),
             queued: self.queued.with_label_values(&labels),
             running: self.running.with_label_values(&labels),
             seats: self.seats.with_label_values(&labels),
@@ -177,7 +177,7 @@ impl FlowSchemaMetrics {
     }
 
     pub(crate) fn record_started(&self, width: u32, waited: Duration) {
-        self.begun.inc();
+        self.dispatched.inc();
         self.running.inc();
         self.seats.add(i64::from(width));
         self.waits[1].observe(waited.as_secs_f64());

@@ -292,7 +292,10 @@ mod tests {
             "system:serviceaccount:kube-system:x",
             &["system:serviceaccounts", authenticated],
         );
-        let foreign = user("system:serviceaccount:default:x", &["system:serviceaccounts", authenticated]);
+        let foreign = user(
+            "system:serviceaccount:default:x",
+            &["system:serviceaccounts", authenticated],
+        );
         let bob = user("bob", &["dev", authenticated]);
         let nobody = user("system:anonymous", &["system:unauthenticated"]);
         for (user, attributes, expected) in [

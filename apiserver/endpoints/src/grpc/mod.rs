@@ -259,7 +259,11 @@ impl ClusterService {
             &r.field_selector,
             &r.label_selector,
         );
-        let kind = self.registry.find(&request_attributes.group, &request_attributes.version, &request_attributes.resource);
+        let kind = self.registry.find(
+            &request_attributes.group,
+            &request_attributes.version,
+            &request_attributes.resource,
+        );
         let is_nowhere = !request_attributes.namespace.is_empty() && kind.is_some_and(|kind| !kind.info.namespaced);
         let access = match self.access(user, request_attributes).await {
             // A quota may count a cluster-scoped kind, so kube-controller-manager lists it in a namespace; the result

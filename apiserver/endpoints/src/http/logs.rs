@@ -30,7 +30,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct KubeletClients {
     connect: ChannelFactory,
     /// HTTPS client for upstream kubelets.
-    stock: EgressClient,
+    upstream: EgressClient,
     /// By address, with the time of the last request.
     channels: Mutex<HashMap<String, (Channel, Instant)>>,
 }
@@ -39,13 +39,13 @@ impl KubeletClients {
     pub fn new(connect: ChannelFactory, stock: EgressClient) -> Self {
         Self {
             connect,
-            stock,
+            upstream: stock,
             channels: Mutex::default(),
         }
     }
 
     pub(crate) fn upstream_client(&self) -> &EgressClient {
-        &self.stock
+        &self.upstream
     }
 
     /// A client for the kubelet at `host:port`.

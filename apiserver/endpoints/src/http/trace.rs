@@ -21,7 +21,9 @@ pub(crate) async fn record(_: Arc<ServerState>, request: Request, next: Next) ->
     let header = request.headers().get("traceparent").filter(|_| is_trusted());
     let parent = header.and_then(|header| SpanContext::parse(header.to_str().ok()?));
     let name = || match &info(&request).attributes {
-        request_attributes if request_attributes.is_resource => format!("{} {}", request_attributes.verb, request_attributes.resource),
+        request_attributes if request_attributes.is_resource => {
+            format!("{} {}", request_attributes.verb, request_attributes.resource)
+        }
         request_attributes => format!("{} {}", request.method(), request_attributes.path),
     };
     let Some(mut span) = Span::start(SpanKind::Server, parent, name) else {

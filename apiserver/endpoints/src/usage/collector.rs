@@ -30,7 +30,7 @@ struct NodeSamples {
     usage: Option<Arc<NodeUsage>>,
     latest: Option<(Instant, StatsSummary)>,
     failed: Option<Instant>,
-    told: FailureLatch,
+    failure_latch: FailureLatch,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -112,13 +112,13 @@ impl UsageCollector {
                 ScrapeStep::Ask => match scrape(registry, connections, node).await {
                     Ok(summary) => {
                         samples.record_sample(summary, Instant::now());
-                        if samples.told.record_success() {
+                        if samples.failure_latch.record_success() {
                             tracing::info!(node, "the kubelet reports resource usage again");
                         }
                     }
                     Err(error) => {
                         samples.record_failure(Instant::now());
-                        if samples.told.record_failure() {
+                        if samples.failure_latch.record_failure() {
                             tracing::warn!(node, %error, "cannot get resource usage from the kubelet: `kubectl top` omits the node until it responds");
                         }
                     }
@@ -176,10 +176,16 @@ mod tests {
         );
 
         samples.record_failure(at(12));
-        assert_eq!((samples.step(at(13)), samples.usage.is_some()), (ScrapeStep::Answer, false));
+        assert_eq!(
+            (samples.step(at(13)), samples.usage.is_some()),
+            (ScrapeStep::Answer, false)
+        );
         assert_eq!(samples.step(at(22)), ScrapeStep::Ask);
         samples.record_sample(summary(122), at(22));
-        assert!(samples.usage.is_some(), "the answer from before the failure still serves");
+        assert!(
+            samples.usage.is_some(),
+            "the answer from before the failure still serves"
+        );
 
         // After a long pause the last sample is too old to use.
         samples.record_sample(summary(400), at(300));

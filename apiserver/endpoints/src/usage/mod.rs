@@ -63,8 +63,8 @@ pub(crate) fn is_metrics_request(state: &ServerState, attributes: &RequestAttrib
 pub(crate) async fn handle(state: &ServerState, info: &RequestInfo, headers: &HeaderMap) -> Result<Response, Error> {
     let attributes = &info.attributes;
     let of_pods = attributes.resource == "pods";
-    let is_served =
-        (of_pods || attributes.resource == "nodes" && attributes.namespace.is_empty()) && attributes.subresource.is_empty();
+    let is_served = (of_pods || attributes.resource == "nodes" && attributes.namespace.is_empty())
+        && attributes.subresource.is_empty();
     if !is_served || !info.rest.is_empty() {
         return Err(Error::no_such_path());
     }
@@ -101,7 +101,8 @@ pub(crate) async fn handle(state: &ServerState, info: &RequestInfo, headers: &He
 
 /// Lists the requested nodes or pods from the local store.
 async fn objects(state: &ServerState, request_attributes: &RequestAttributes) -> Result<ListPage, Error> {
-    let attributes = RequestAttributes::for_resource("list", ("", "v1", &request_attributes.resource)).named(&request_attributes.namespace, "");
+    let attributes = RequestAttributes::for_resource("list", ("", "v1", &request_attributes.resource))
+        .named(&request_attributes.namespace, "");
     let access = state.registry.authorize_loopback(attributes).await?;
     let options = ListOptions {
         label_selector: request_attributes.label_selector.clone(),

@@ -180,7 +180,11 @@ mod tests {
             ("gone", None),
         ] {
             let containers = usage.pod("n", name);
-            assert_eq!(containers.map(|containers| summarize(&containers[0].1)), expected, "{name}");
+            assert_eq!(
+                containers.map(|containers| summarize(&containers[0].1)),
+                expected,
+                "{name}"
+            );
         }
         // A clock that went back, and two samples with the same timestamp.
         assert_eq!(NodeUsage::between(&later, &earlier).node, None);

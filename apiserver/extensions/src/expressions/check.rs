@@ -170,7 +170,10 @@ impl<'a> RuleChecker<'a> {
         }
         // As many as fit into a request.
         let max_size = MAX_REQUEST / (declared.least + 1);
-        let cost = program.estimate().max.saturating_mul(location.count.unwrap_or(max_size));
+        let cost = program
+            .estimate()
+            .max
+            .saturating_mul(location.count.unwrap_or(max_size));
         self.cost(cost, path.clone(), "estimated rule cost");
         if program.mentions(1) {
             if let Some(lost) = &location.uncorrelatable {

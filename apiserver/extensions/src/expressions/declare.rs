@@ -101,7 +101,10 @@ fn object(schema: &Value, resource: bool) -> Option<DeclaredType> {
     if resource && !declares_meta_fields(schema) {
         let names = [("name", MAX_NAME), ("generateName", MAX_NAME - 1)].map(|(name, max_size)| {
             let max_length = number(&schema["properties"]["metadata"]["properties"][name], "maxLength");
-            (name.to_owned(), Type::String(max_length.unwrap_or(max_size).min(max_size) * BYTES))
+            (
+                name.to_owned(),
+                Type::String(max_length.unwrap_or(max_size).min(max_size) * BYTES),
+            )
         });
         let metadata = Type::object(ObjectType::new("object", names));
         for (name, ty) in [("apiVersion", ANY_TEXT), ("kind", ANY_TEXT), ("metadata", metadata)] {

@@ -97,7 +97,10 @@ impl RuleRun {
         }
         for part in &node.all_of {
             // Within `allOf`, ratcheting applies only if the enclosing value is unchanged.
-            let correlation = Correlation { here: None, ..correlation };
+            let correlation = Correlation {
+                here: None,
+                ..correlation
+            };
             if let Some(stop) = self.visit(part, path, value, old, correlation) {
                 return Some(stop);
             }

@@ -109,7 +109,9 @@ impl CompiledRule {
             transition: program.as_ref().is_ok_and(|program| program.mentions(1)),
             message_expression: Some(message_expression)
                 .filter(|message_expression| !message_expression.is_empty())
-                .and_then(|message_expression| Some((message_expression.to_owned(), env.compile(message_expression).ok()?))),
+                .and_then(|message_expression| {
+                    Some((message_expression.to_owned(), env.compile(message_expression).ok()?))
+                }),
             message: text(rule, "message").trim().to_owned(),
             reason: text(rule, "reason").to_owned(),
             field: normalized(text(rule, "fieldPath")),

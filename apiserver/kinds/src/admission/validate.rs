@@ -169,7 +169,13 @@ fn validation(one: &FieldCursor<'_>, uses: &OptionalVariables, errors: &mut Erro
         if message_expression.str().trim().is_empty() {
             message_expression.invalid(errors, "must be non-empty if specified");
         } else {
-            expression(&message_expression, message_expression.str(), &for_messages(uses), &["string"], errors);
+            expression(
+                &message_expression,
+                message_expression.str(),
+                &for_messages(uses),
+                &["string"],
+                errors,
+            );
         }
     }
     let text = message.str().trim();

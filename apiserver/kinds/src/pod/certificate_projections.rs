@@ -52,7 +52,10 @@ pub(super) fn pod_certificate(source: &FieldCursor<'_>, errors: &mut ErrorList) 
             format!("if provided, maxExpirationSeconds must be >= {MIN_LIFETIME_SECONDS}"),
         );
     } else if seconds.number() > max_lifetime {
-        seconds.invalid(errors, format!("if provided, maxExpirationSeconds must be <= {max_lifetime}"));
+        seconds.invalid(
+            errors,
+            format!("if provided, maxExpirationSeconds must be <= {max_lifetime}"),
+        );
     }
     let paths = CERTIFICATE_PATHS.map(|name| source.get(name));
     paths.iter().for_each(|path| validate_non_reserved_path(path, errors));

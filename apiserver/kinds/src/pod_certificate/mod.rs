@@ -109,7 +109,10 @@ fn validate_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let seconds = spec.get("maxExpirationSeconds");
     let max_lifetime = max_lifetime_seconds(spec.get("signerName").str());
     if !(MIN_LIFETIME_SECONDS..=max_lifetime).contains(&seconds.number()) {
-        seconds.invalid(errors, format!("must be in the range [{MIN_LIFETIME_SECONDS}, {max_lifetime}]"));
+        seconds.invalid(
+            errors,
+            format!("must be in the range [{MIN_LIFETIME_SECONDS}, {max_lifetime}]"),
+        );
     }
     if spec.get("stubPKCS10Request").is_empty() {
         let detail = "exactly one of (stubPKCS10Request) or (pkixPublicKey, proofOfPossession) must be set";

@@ -159,7 +159,12 @@ fn name_fault<'a>(name: &GeneralName<'a>) -> Option<(&'a str, &'static str)> {
 }
 
 /// The first rule that the certificate's validity period or the status's times break.
-fn time_fault(status: &FieldCursor<'_>, leaf: &X509Certificate<'_>, max_lifetime: i64, now: Timestamp) -> Option<FieldError> {
+fn time_fault(
+    status: &FieldCursor<'_>,
+    leaf: &X509Certificate<'_>,
+    max_lifetime: i64,
+    now: Timestamp,
+) -> Option<FieldError> {
     let seconds = |name: &str| status.get(name).str().parse().map_or(0, Timestamp::as_second);
     let start = leaf.validity().not_before.timestamp();
     let end = leaf.validity().not_after.timestamp();

@@ -24,9 +24,9 @@ pub struct SimClients {
     checker: Arc<Mutex<HistoryChecker>>,
     written: u64,
     /// The last revision that clients saw for each key.
-    beliefs: Arc<Mutex<BTreeMap<String, Revision>>>,
+    last_seen: Arc<Mutex<BTreeMap<String, Revision>>>,
     /// Number of pending requests.
-    asked: Arc<Mutex<usize>>,
+    pending: Arc<Mutex<usize>>,
     informers: Vec<Arc<Mutex<SimInformer>>>,
 }
 
@@ -38,7 +38,7 @@ struct SimInformer {
     machine: Option<usize>,
     /// Number of watches started.
     watches: u64,
-    told: Option<ObservedWatch>,
+    observed: Option<ObservedWatch>,
 }
 
 /// Counts as one pending request until dropped.
@@ -58,20 +58,20 @@ impl SimClients {
             at: None,
             machine: None,
             watches: 0,
-            told: None,
+            observed: None,
         };
         Self {
             rng: StdRng::seed_from_u64(seed),
             checker: checker.clone(),
             written: 0,
-            beliefs: Arc::default(),
-            asked: Arc::default(),
+            last_seen: Arc::default(),
+            pending: Arc::default(),
             informers: prefixes.map(|prefix| Arc::new(Mutex::new(informer(prefix)))).into(),
         }
     }
 
     pub fn are_idle(&self) -> bool {
-        *self.asked.lock() == 0
+        *self.pending.lock() == 0
     }
 
     fn key(&mut self) -> String {
@@ -99,15 +99,15 @@ impl SimClients {
     pub fn send_request(&mut self, machine: &SimNode) {
         let Some(process) = &machine.process else { return };
         let Some(store) = process.store() else { return };
-        let lives = process.lives.clone();
-        let (checker, beliefs) = (self.checker.clone(), self.beliefs.clone());
-        *self.asked.lock() += 1;
-        let pending = PendingRequestGuard(self.asked.clone());
+        let lives = process.is_alive.clone();
+        let (checker, beliefs) = (self.checker.clone(), self.last_seen.clone());
+        *self.pending.lock() += 1;
+        let pending = PendingRequestGuard(self.pending.clone());
         let floor = checker.lock().revision_floor();
         let at = format!("m{}", machine.number);
         let is_heard = move || lives.load(std::sync::atomic::Ordering::Relaxed);
         let key = self.key();
-        let believed = self.beliefs.lock().get(&key).copied();
+        let believed = self.last_seen.lock().get(&key).copied();
         match self.rng.random_range(0..10) {
             0..6 => {
                 let (first, value) = self.put(&key);
@@ -228,7 +228,7 @@ impl SimClients {
             state.watches += 1;
             let number = state.watches;
             drop(state);
-            let (informer, checker, lives) = (informer.clone(), self.checker.clone(), process.lives.clone());
+            let (informer, checker, lives) = (informer.clone(), self.checker.clone(), process.is_alive.clone());
             process.spawn(async move {
                 run_watch(&informer, &store, &checker, &lives, number).await;
                 let mut state = informer.lock();
@@ -254,7 +254,7 @@ impl SimInformer {
 
     fn disconnect(&mut self, checker: &Mutex<HistoryChecker>) {
         self.machine = None;
-        if let Some(observed) = self.told.take() {
+        if let Some(observed) = self.observed.take() {
             self.at = Some(observed.upto);
             checker.lock().record_watch(observed);
         }
@@ -302,7 +302,7 @@ async fn run_watch(
         if !state.is_current_watch(number) {
             return;
         }
-        state.told = Some(ObservedWatch {
+        state.observed = Some(ObservedWatch {
             prefix,
             from,
             upto: from,
@@ -315,7 +315,7 @@ async fn run_watch(
         if !state.is_current_watch(number) || !lives.load(std::sync::atomic::Ordering::Relaxed) {
             return;
         }
-        let Some(observed) = &mut state.told else { return };
+        let Some(observed) = &mut state.observed else { return };
         match event {
             Ok(Some(Ok(events))) => {
                 for event in events.iter().filter(|event| event.revision > from) {
@@ -323,7 +323,8 @@ async fn run_watch(
                         EntryChange::Put { entry, .. } => Some(String::from_utf8_lossy(&entry.value).into_owned()),
                         EntryChange::Delete { .. } => None,
                     };
-                    observed.events
+                    observed
+                        .events
                         .push((event.revision, event.change.key().to_string(), value));
                     observed.upto = event.revision;
                 }

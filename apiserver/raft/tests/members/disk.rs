@@ -89,7 +89,7 @@ struct SimDiskState {
     rng: StdRng,
     /// The process that owns the disk; calls from others have no effect.
     process: u64,
-    lives: Arc<AtomicBool>,
+    is_alive: Arc<AtomicBool>,
     /// The process crashes after this many changes.
     fuse: Option<(u32, CrashKind)>,
     /// Arms `fuse` when any process reaches this crash point.
@@ -112,7 +112,7 @@ impl SimDisk {
             image: DiskImage::default(),
             rng: StdRng::seed_from_u64(seed),
             process: 0,
-            lives: Arc::default(),
+            is_alive: Arc::default(),
             fuse: None,
             trap: None,
             left: None,
@@ -127,16 +127,19 @@ impl SimDisk {
         let mut state = self.0.lock();
         state.process += 1;
         state.fuse = None;
-        state.lives = Arc::new(AtomicBool::new(true));
+        state.is_alive = Arc::new(AtomicBool::new(true));
         let SimDiskState {
-            image, process, lives, ..
+            image,
+            process,
+            is_alive: lives,
+            ..
         } = &mut *state;
         let used: BTreeSet<_> = image.names.values().chain(image.synced.values()).copied().collect();
         image.files.retain(|file, _| used.contains(file));
         Arc::new(ProcessDisk {
             machine: self.clone(),
             process: *process,
-            lives: lives.clone(),
+            is_alive: lives.clone(),
         })
     }
 
@@ -160,7 +163,7 @@ impl SimDisk {
         let mut state = self.0.lock();
         state.process += 1;
         state.fuse = None;
-        state.lives.store(false, Ordering::Relaxed);
+        state.is_alive.store(false, Ordering::Relaxed);
         match state.left.take() {
             Some(left) => state.image = left,
             None => state.image = state.image_after_crash(how),
@@ -303,7 +306,7 @@ impl SimDiskState {
             if left == 0 {
                 self.fuse = None;
                 self.left = Some(self.image_after_crash(end));
-                self.lives.store(false, Ordering::Relaxed);
+                self.is_alive.store(false, Ordering::Relaxed);
             } else {
                 self.fuse = Some((left - 1, end));
             }
@@ -316,7 +319,7 @@ pub struct ProcessDisk {
     machine: SimDisk,
     process: u64,
     /// False once the process has crashed; its output is then ignored.
-    pub lives: Arc<AtomicBool>,
+    pub is_alive: Arc<AtomicBool>,
 }
 
 impl fmt::Debug for ProcessDisk {
@@ -460,7 +463,7 @@ impl Disk for ProcessDisk {
         let boot = ProcessDisk {
             machine: self.machine.clone(),
             process: self.process,
-            lives: self.lives.clone(),
+            is_alive: self.is_alive.clone(),
         };
         let read = |table: DatabaseTable| -> BTreeMap<Vec<u8>, Vec<u8>> {
             let file = boot.open(&path.join(format!("{table:?}")), OpenMode::Read);

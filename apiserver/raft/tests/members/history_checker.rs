@@ -40,7 +40,7 @@ struct ObservedRead {
 struct ObservedList {
     revision: Revision,
     prefix: String,
-    picture: KeyValueState,
+    state: KeyValueState,
     what: String,
 }
 
@@ -57,18 +57,18 @@ pub struct ObservedWatch {
 pub struct HistoryChecker {
     /// The changes made by each revision.
     changes: BTreeMap<Revision, BTreeMap<String, Option<String>>>,
-    fates: BTreeMap<String, WriteOutcome>,
+    outcomes: BTreeMap<String, WriteOutcome>,
     pages: Vec<ObservedList>,
     /// Initial states of clusters that were seeded from a backup.
     copies: BTreeMap<Revision, KeyValueState>,
-    sights: Vec<ObservedRead>,
-    told: Vec<ObservedWatch>,
+    reads: Vec<ObservedRead>,
+    watches: Vec<ObservedWatch>,
     /// The highest revision in any response. Later requests must not see less.
     shown: Revision,
     /// The highest revision of any replica.
-    made: Revision,
+    highest: Revision,
     /// How many more clusters may be seeded from a backup.
-    pub begun: usize,
+    pub restores_left: usize,
     pub answers: u64,
     pub wrong: Vec<String>,
 }
@@ -97,23 +97,23 @@ impl HistoryChecker {
     }
 
     pub fn highest_revision(&self) -> Revision {
-        self.made
+        self.highest
     }
 
     /// Records a replica's revision, since it may respond before reporting its last change.
     pub fn record_replica_revision(&mut self, revision: Revision) {
-        self.made = self.made.max(revision);
+        self.highest = self.highest.max(revision);
     }
 
     /// Records an attempted write.
     pub fn record_attempt(&mut self, value: &str) {
-        self.fates.insert(value.to_owned(), WriteOutcome::Open);
+        self.outcomes.insert(value.to_owned(), WriteOutcome::Open);
     }
 
     /// Records a response that nothing was written.
     pub fn record_rejected(&mut self, values: &[String]) {
         for value in values {
-            self.fates.insert(value.clone(), WriteOutcome::Refused);
+            self.outcomes.insert(value.clone(), WriteOutcome::Refused);
         }
     }
 
@@ -125,7 +125,7 @@ impl HistoryChecker {
                 "{key} was written at {revision}, after a client had seen {floor}"
             ));
         }
-        self.fates.insert(value.clone(), WriteOutcome::Written(revision));
+        self.outcomes.insert(value.clone(), WriteOutcome::Written(revision));
         self.change(revision, key, Some(value));
         self.raise_floor(revision);
     }
@@ -141,7 +141,7 @@ impl HistoryChecker {
     fn raise_floor(&mut self, revision: Revision) {
         self.answers += 1;
         self.shown = self.shown.max(revision);
-        self.made = self.made.max(revision);
+        self.highest = self.highest.max(revision);
     }
 
     pub fn record_read(&mut self, key: &str, entry: Option<&StoreEntry>, floor: Revision, what: &str) {
@@ -149,29 +149,29 @@ impl HistoryChecker {
         if let Some((revision, _)) = value {
             self.raise_floor(revision);
         }
-        self.sights.push(ObservedRead {
+        self.reads.push(ObservedRead {
             key: key.to_owned(),
             value,
-            between: (floor, self.made),
+            between: (floor, self.highest),
             what: what.to_owned(),
         });
     }
 
     pub fn record_list(&mut self, revision: Revision, prefix: &str, picture: KeyValueState, what: String) {
-        self.made = self.made.max(revision);
+        self.highest = self.highest.max(revision);
         if picture.contains_key(IN_PROGRESS_TXN_KEY) {
             self.report_violation(format!("{what} at {revision} shows half a transaction"));
         }
         self.pages.push(ObservedList {
             revision,
             prefix: prefix.to_owned(),
-            picture,
+            state: picture,
             what,
         });
     }
 
     pub fn record_watch(&mut self, observed: ObservedWatch) {
-        self.told.push(observed);
+        self.watches.push(observed);
     }
 
     /// Records a change applied by a replica.
@@ -184,7 +184,7 @@ impl HistoryChecker {
     }
 
     fn change(&mut self, revision: Revision, key: &str, value: Option<String>) {
-        self.made = self.made.max(revision);
+        self.highest = self.highest.max(revision);
         let changes = self.changes.entry(revision).or_default();
         let mut faults = Vec::new();
         if !key.starts_with(INTERNAL_PREFIX)
@@ -218,9 +218,9 @@ impl HistoryChecker {
             history.advance(page.revision);
             let inside = history.state.iter().filter(|(key, _)| key.starts_with(&page.prefix));
             let expected: KeyValueState = inside.map(|(key, value)| (key.clone(), value.clone())).collect();
-            if page.picture != expected {
-                let keys = page.picture.keys().chain(expected.keys());
-                let differs = keys.map(|key| (key, page.picture.get(key), expected.get(key)));
+            if page.state != expected {
+                let keys = page.state.keys().chain(expected.keys());
+                let differs = keys.map(|key| (key, page.state.get(key), expected.get(key)));
                 let wrong = differs.filter(|(_, shown, true_one)| shown != true_one).take(2);
                 let (what, revision) = (&page.what, page.revision);
                 faults.push(format!(
@@ -232,7 +232,7 @@ impl HistoryChecker {
         history.advance(Revision::MAX);
         faults.append(&mut history.faults);
         for (text, committed) in &history.origins {
-            match self.fates.get(*text) {
+            match self.outcomes.get(*text) {
                 Some(WriteOutcome::Refused) => faults.push(format!("{text} was refused, and written at {committed}")),
                 Some(WriteOutcome::Written(reported)) if reported != committed => {
                     faults.push(format!("{text} was written at {committed}, not at {reported}"));
@@ -241,7 +241,7 @@ impl HistoryChecker {
                 None => faults.push(format!("nobody wrote {text}, which is there at {committed}")),
             }
         }
-        for sight in self.sights.drain(..) {
+        for sight in self.reads.drain(..) {
             let (from, to) = sight.between;
             let values = history.values.get(&*sight.key).map(Vec::as_slice).unwrap_or_default();
             let first = values.partition_point(|(since, _)| *since <= from);
@@ -255,16 +255,21 @@ impl HistoryChecker {
                 ));
             }
         }
-        for reported in self.told.drain(..) {
-            let committed = self.changes.range(reported.from + 1..reported.upto.max(reported.from) + 1);
-            let changed =
-                committed.flat_map(|(revision, changed)| changed.iter().map(move |(key, value)| (*revision, key, value)));
+        for reported in self.watches.drain(..) {
+            let committed = self
+                .changes
+                .range(reported.from + 1..reported.upto.max(reported.from) + 1);
+            let changed = committed
+                .flat_map(|(revision, changed)| changed.iter().map(move |(key, value)| (*revision, key, value)));
             let inside = changed.filter(|(_, key, _)| key.starts_with(&reported.prefix));
             let expected: Vec<_> = inside
                 .map(|(revision, key, value)| (revision, key.clone(), value.clone()))
                 .collect();
             if expected != reported.events {
-                let differs = expected.iter().zip(&reported.events).position(|(one, other)| one != other);
+                let differs = expected
+                    .iter()
+                    .zip(&reported.events)
+                    .position(|(one, other)| one != other);
                 let at = differs.unwrap_or(expected.len().min(reported.events.len()));
                 let ObservedWatch { prefix, from, upto, .. } = &reported;
                 faults.push(format!(
@@ -285,7 +290,7 @@ impl HistoryChecker {
                 .range(..=page.revision)
                 .next_back()
                 .map_or(0, |(copied, _)| *copied);
-            for (key, (revision, value)) in page.picture.iter().filter(|(_, (revision, _))| *revision > copies_start) {
+            for (key, (revision, value)) in page.state.iter().filter(|(_, (revision, _))| *revision > copies_start) {
                 let changes = self.changes.entry(*revision).or_default();
                 changes.entry(key.clone()).or_insert_with(|| Some(value.clone()));
             }
@@ -299,7 +304,10 @@ impl HistoryChecker {
         firsts.sort_by_key(|page| page.revision);
         // The first revision of each cluster.
         let revisions = self.changes.keys().chain(self.copies.keys());
-        let mut revisions: Vec<_> = revisions.copied().chain(firsts.iter().map(|page| page.revision)).collect();
+        let mut revisions: Vec<_> = revisions
+            .copied()
+            .chain(firsts.iter().map(|page| page.revision))
+            .collect();
         revisions.push(0);
         revisions.sort_unstable();
         let begins = revisions
@@ -317,17 +325,17 @@ impl HistoryChecker {
             }
             let ObservedList {
                 revision,
-                picture,
+                state: picture,
                 what,
                 ..
             } = page;
-            match self.begun.checked_sub(1) {
-                Some(left) => self.begun = left,
+            match self.restores_left.checked_sub(1) {
+                Some(left) => self.restores_left = left,
                 None => faults.push(format!("{what}: another cluster has begun at {revision}")),
             }
             for (key, (_, value)) in picture.iter().filter(|(key, _)| !key.starts_with(INTERNAL_PREFIX)) {
                 if !matches!(
-                    self.fates.get(value),
+                    self.outcomes.get(value),
                     Some(WriteOutcome::Open | WriteOutcome::Written(_))
                 ) {
                     faults.push(format!("{what}: nobody wrote {value} to {key}"));
@@ -403,8 +411,10 @@ impl<'a> HistoryReplay<'a> {
         };
         let is_copied = *change_revision >= self.at + MIN_RESTORE_REVISION_JUMP;
         if !is_copied && *change_revision > self.at + 1 {
-            self.faults
-                .push(format!("nobody knows what {} to {change_revision} changed", self.at + 1));
+            self.faults.push(format!(
+                "nobody knows what {} to {change_revision} changed",
+                self.at + 1
+            ));
         }
         if !is_copied {
             self.at = *change_revision;
@@ -413,7 +423,8 @@ impl<'a> HistoryReplay<'a> {
             if let Some(text) = value.as_ref().filter(|_| !key.starts_with(INTERNAL_PREFIX))
                 && let Some(first) = self.origins.insert(text, *change_revision)
             {
-                self.faults.push(format!("{text} was written at {first} and at {change_revision}"));
+                self.faults
+                    .push(format!("{text} was written at {first} and at {change_revision}"));
             }
             if is_copied {
                 // The first known state of this cluster is a later one.

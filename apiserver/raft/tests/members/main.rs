@@ -49,9 +49,9 @@ struct Simulation {
     checker: Arc<Mutex<HistoryChecker>>,
     clients: SimClients,
     machines: Vec<SimNode>,
-    desk: SimOperator,
+    operator: SimOperator,
     /// Runtime for operator commands.
-    office: Runtime,
+    operator_runtime: Runtime,
     plan: Option<tokio::task::JoinHandle<()>>,
     plans: usize,
     copy: Option<ListResult>,
@@ -109,11 +109,11 @@ impl Simulation {
             .build();
         Self {
             clients: SimClients::new(rng.random(), &checker),
-            desk: SimOperator::new(&network, numbers, rng.random()),
+            operator: SimOperator::new(&network, numbers, rng.random()),
             network,
             checker,
             machines,
-            office: office.expect("a runtime"),
+            operator_runtime: office.expect("a runtime"),
             plan: None,
             plans: 0,
             copy: None,
@@ -149,9 +149,9 @@ impl Simulation {
             }
         }
         self.machines.iter_mut().for_each(SimNode::tick);
-        self.office
+        self.operator_runtime
             .block_on(async { tokio::time::sleep(Duration::from_millis(determinism::TICK_MS)).await });
-        for order in self.desk.take_actions() {
+        for order in self.operator.take_actions() {
             self.execute(order);
         }
         self.supervise();
@@ -184,7 +184,7 @@ impl Simulation {
                 self.clocks_are_kept = true;
                 self.machines.iter_mut().for_each(|machine| machine.skew %= 300);
             }
-            OperatorAction::Accuse(why) => self.checker.lock().report_violation(why),
+            OperatorAction::ReportViolation(why) => self.checker.lock().report_violation(why),
         }
     }
 
@@ -204,7 +204,7 @@ impl Simulation {
             }
             let Some(process) = &machine.process else { continue };
             match process.stage() {
-                StartupStage::Runs(store) => {
+                StartupStage::Running(store) => {
                     if let Err(why) = store.running() {
                         tracing::info!(machine = number, why, "has stopped");
                         drop(store);
@@ -366,8 +366,8 @@ impl Simulation {
             if !has_plan && determinism::now() >= plan_at {
                 has_plan = true;
                 self.plans += 1;
-                let plan = self.desk.random_operation(self.copy.take(), self.plans);
-                self.plan = Some(self.office.spawn(plan));
+                let plan = self.operator.random_operation(self.copy.take(), self.plans);
+                self.plan = Some(self.operator_runtime.spawn(plan));
             }
             if self.plan.is_none() {
                 self.check_health();
@@ -488,7 +488,7 @@ fn describe_state(machine: &SimNode) -> String {
         None => "is down".into(),
         Some(StartupStage::Starting) => "starts".into(),
         Some(StartupStage::Refused(why)) => why,
-        Some(StartupStage::Runs(store)) => format!("revision {}, {:?}", store.revision(), store.health()),
+        Some(StartupStage::Running(store)) => format!("revision {}, {:?}", store.revision(), store.health()),
     }
 }
 

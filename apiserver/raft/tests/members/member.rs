@@ -31,14 +31,14 @@ pub fn address(number: usize) -> String {
 #[derive(Clone)]
 pub enum StartupStage {
     Starting,
-    Runs(Arc<RaftStore>),
+    Running(Arc<RaftStore>),
     /// Startup failed with this error.
     Refused(String),
 }
 
 pub struct SimProcess {
     runtime: Runtime,
-    pub lives: Arc<AtomicBool>,
+    pub is_alive: Arc<AtomicBool>,
     stage: Arc<Mutex<StartupStage>>,
     /// Remaining hang time in milliseconds.
     hangs: u64,
@@ -55,7 +55,7 @@ impl SimProcess {
 
     pub fn store(&self) -> Option<Arc<RaftStore>> {
         match self.stage() {
-            StartupStage::Runs(store) => Some(store),
+            StartupStage::Running(store) => Some(store),
             _ => None,
         }
     }
@@ -121,13 +121,13 @@ impl SimNode {
             name: format!("m{}", self.number),
             address: address(self.number),
         };
-        let (network, from, lives) = (network.clone(), self.number, boot.lives.clone());
+        let (network, from, lives) = (network.clone(), self.number, boot.is_alive.clone());
         let addresses = |numbers: &[usize]| numbers.iter().map(|number| address(*number)).collect();
         RaftConfig {
             founders: addresses(&self.flags.founders),
             peers: addresses(&self.flags.peers),
             recover: self.flags.recover.clone(),
-            ways: Arc::new(move |address| {
+            transports: Arc::new(move |address| {
                 let to = address
                     .trim_start_matches('m')
                     .split(':')
@@ -164,12 +164,12 @@ impl SimNode {
         let config = self.config(network, &boot);
         tracing::info!(flags = ?self.flags, "starts");
         let (now, number, checker, network) = (stage.clone(), self.number, checker.clone(), network.clone());
-        let lives = boot.lives.clone();
+        let lives = boot.is_alive.clone();
         runtime.spawn(async move {
             match RaftStore::start(config).await {
                 Ok(store) => {
                     let store = Arc::new(store);
-                    *now.lock() = StartupStage::Runs(store.clone());
+                    *now.lock() = StartupStage::Running(store.clone());
                     network.listen(number, true);
                     observe(number, store, checker, lives).await;
                 }
@@ -187,7 +187,7 @@ impl SimNode {
         });
         self.process = Some(SimProcess {
             runtime,
-            lives: boot.lives.clone(),
+            is_alive: boot.is_alive.clone(),
             stage,
             hangs: 0,
             missed: 0,
@@ -209,7 +209,7 @@ impl SimNode {
     pub fn handle_call(&self, call: IncomingCall) {
         let Some(process) = &self.process else { return };
         let Some(store) = process.store() else { return };
-        let (lives, IncomingCall { request, owed }) = (process.lives.clone(), call);
+        let (lives, IncomingCall { request, owed }) = (process.is_alive.clone(), call);
         let (sender, begin) = tokio::sync::oneshot::channel();
         let work = process.spawn(async move {
             let Ok(owed) = begin.await else { return };

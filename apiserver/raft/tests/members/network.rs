@@ -119,7 +119,7 @@ struct SimNetworkState {
     starved: Option<usize>,
     /// Nodes with a listening process.
     listening: BTreeSet<usize>,
-    weather: NetworkFaults,
+    faults: NetworkFaults,
 }
 
 #[derive(Clone)]
@@ -127,7 +127,7 @@ pub struct SimNetwork(Arc<Mutex<SimNetworkState>>);
 
 impl SimNetworkState {
     fn send(&mut self, from: usize, to: usize, what: InFlightMessage, copies: usize) {
-        let faults = self.weather;
+        let faults = self.faults;
         for _ in 0..copies {
             self.sent += 1;
             if self.cut.contains(&(from, to)) || self.rng.random_range(0..1000) < faults.lost {
@@ -160,12 +160,12 @@ impl SimNetwork {
             cut: BTreeSet::new(),
             starved: None,
             listening: BTreeSet::new(),
-            weather: NetworkFaults::default(),
+            faults: NetworkFaults::default(),
         })))
     }
 
     pub fn set_faults(&self, faults: NetworkFaults) {
-        self.0.lock().weather = faults;
+        self.0.lock().faults = faults;
     }
 
     /// Cuts or restores the link in one direction.
@@ -184,7 +184,7 @@ impl SimNetwork {
     pub fn heal(&self) {
         let mut state = self.0.lock();
         state.cut.clear();
-        state.weather = NetworkFaults::default();
+        state.faults = NetworkFaults::default();
     }
 
     /// When the last message now in flight arrives.
@@ -272,7 +272,7 @@ impl SimNetwork {
             network,
             from,
             to,
-            lives,
+            is_alive: lives,
         })
     }
 }
@@ -289,7 +289,7 @@ impl Drop for CancelOnDrop {
             network,
             from,
             to,
-            lives,
+            is_alive: lives,
         } = &self.line;
         let mut state = network.0.lock();
         let is_open = state.waiting.remove(&self.token).is_some();
@@ -304,7 +304,7 @@ struct SimTransport {
     network: SimNetwork,
     from: usize,
     to: usize,
-    lives: Arc<AtomicBool>,
+    is_alive: Arc<AtomicBool>,
 }
 
 impl tower::Service<http::Request<Body>> for SimTransport {
@@ -334,12 +334,12 @@ impl tower::Service<http::Request<Body>> for SimTransport {
                 state.sent += 1;
                 state.waiting.insert(token, sender);
                 state.snapshots.extend(is_snapshot.then_some(token));
-                let copies = match !is_sent_once && state.rng.random_range(0..1000) < state.weather.doubled {
+                let copies = match !is_sent_once && state.rng.random_range(0..1000) < state.faults.doubled {
                     true => 2,
                     false => 1,
                 };
                 // A crashed process sends nothing, and loopback calls bypass the network.
-                if line.lives.load(Ordering::Relaxed) {
+                if line.is_alive.load(Ordering::Relaxed) {
                     state.send(line.from, line.to, InFlightMessage::Call(token, request), copies);
                 }
                 drop(state);

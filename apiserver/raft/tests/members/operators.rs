@@ -39,7 +39,7 @@ pub enum OperatorAction {
     /// A cluster is about to be seeded from a backup.
     Begin,
     /// Reports a violation.
-    Accuse(String),
+    ReportViolation(String),
 }
 
 #[derive(Clone)]
@@ -99,7 +99,10 @@ impl SimOperator {
     /// `keelson member remove`. Returns the member's ID if the removal was confirmed.
     async fn remove(&self, machine: usize) -> Option<u64> {
         let membership = self.members(false).await?;
-        let member = membership.members.iter().find(|member| member.address == address(machine));
+        let member = membership
+            .members
+            .iter()
+            .find(|member| member.address == address(machine));
         let id = member?.node_id;
         for through in &self.machines {
             let request = pb::RemoveMemberRequest { node_id: id };
@@ -136,7 +139,9 @@ impl SimOperator {
         if let (Some(new), Some(membership)) = (self.probe(machine).await, self.members(false).await)
             && membership.voters.contains(&new.node_id)
         {
-            self.enqueue(OperatorAction::Accuse(format!("m{machine} votes and has no data")));
+            self.enqueue(OperatorAction::ReportViolation(format!(
+                "m{machine} votes and has no data"
+            )));
         }
         self.network.block_replication(None);
         self.network.reset_snapshots();
@@ -153,7 +158,7 @@ impl SimOperator {
         for other in &self.machines {
             let voters = self.probe(*other).await.map(|membership| membership.voters.len());
             if voters.is_some_and(|voters| voters < self.machines.len()) {
-                self.enqueue(OperatorAction::Accuse(format!(
+                self.enqueue(OperatorAction::ReportViolation(format!(
                     "m{machine} loses its vote while {down:?} are down"
                 )));
             }
@@ -179,8 +184,10 @@ impl SimOperator {
             } else {
                 None
             };
-            if membership.is_some_and(|membership| membership.members.iter().any(|member| Some(member.node_id) == removed)) {
-                self.enqueue(OperatorAction::Accuse(format!(
+            if membership
+                .is_some_and(|membership| membership.members.iter().any(|member| Some(member.node_id) == removed))
+            {
+                self.enqueue(OperatorAction::ReportViolation(format!(
                     "m{machine} was taken out and is in again"
                 )));
             }

@@ -12,7 +12,7 @@ const PERMIT_BYTES: usize = 4 << 10;
 pub(super) struct MemoryPool {
     capacity: usize,
     free: Arc<Semaphore>,
-    turns: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    tenant_locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 impl MemoryPool {
@@ -20,7 +20,7 @@ impl MemoryPool {
         Self {
             capacity,
             free: Arc::new(Semaphore::new(permits(capacity) as usize)),
-            turns: Mutex::default(),
+            tenant_locks: Mutex::default(),
         }
     }
 
@@ -46,7 +46,7 @@ impl MemoryPool {
     }
 
     fn tenant_lock(&self, tenant: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.turns.lock();
+        let mut locks = self.tenant_locks.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         locks.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
             let lock = Arc::default();

@@ -96,7 +96,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             queue: again,
             events,
             shutdown,
-            entrances,
+            ownership: entrances,
             is_tidy: AtomicBool::new(false),
             wanted: parking_lot::Mutex::default(),
             ownership: parking_lot::Mutex::default(),
@@ -105,7 +105,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             unfinished: parking_lot::Mutex::default(),
             proxy: ProxyConnector::from_env(),
             account: Mutex::default(),
-            trouble: FailureLog::new("read the ACME settings", "fix the ConfigMap kube-system/acme"),
+            failure_log: FailureLog::new("read the ACME settings", "fix the ConfigMap kube-system/acme"),
         });
         move |key| {
             let certifier = certifier.clone();
@@ -145,7 +145,7 @@ struct AcmeController {
     queue: Queue<ObjectKey>,
     events: EventRecorder,
     shutdown: Shutdown,
-    entrances: OwnershipCaches,
+    ownership: OwnershipCaches,
     /// Whether challenges left by a previous leader have been cleared.
     is_tidy: AtomicBool,
     /// The digest of the settings and the desired certificates as of the last resync.
@@ -159,7 +159,7 @@ struct AcmeController {
     unfinished: parking_lot::Mutex<BTreeMap<String, UnfinishedOrder>>,
     proxy: ProxyConnector,
     account: Mutex<Option<Arc<AcmeSession>>>,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl AcmeController {
@@ -173,11 +173,11 @@ impl AcmeController {
             }
             Some(Ok(settings)) => settings,
             Some(Err(error)) => {
-                self.trouble.failed(&error);
+                self.failure_log.failed(&error);
                 return Ok(Action::Done);
             }
         };
-        self.trouble.succeeded();
+        self.failure_log.succeeded();
         if key == resync_key() {
             return self.resync(settings).await;
         }
@@ -342,8 +342,9 @@ impl AcmeController {
                 .await?;
             self.is_tidy.store(true, Ordering::Relaxed);
         }
-        let snapshot = OwnershipSnapshot::take(&self.entrances).await;
-        let (mut wanted, refusals) = desired::desired_certificates(&IngressObjects::from_caches(&self.entrances.known));
+        let snapshot = OwnershipSnapshot::take(&self.ownership).await;
+        let (mut wanted, refusals) =
+            desired::desired_certificates(&IngressObjects::from_caches(&self.ownership.routing));
         self.reject_foreign_hosts(&snapshot, &mut wanted, refusals);
         let digest = self.settings_digest(&settings);
         let (then, before) = std::mem::replace(&mut *self.wanted.lock(), (Some(digest.clone()), wanted.clone()));

@@ -62,13 +62,13 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             pods: caches.pods,
             nodes: caches.nodes,
             attachments: caches.volume_attachments,
-            known: StorageCaches {
+            caches: StorageCaches {
                 claims: caches.persistent_volume_claims,
                 volumes: caches.persistent_volumes,
                 drivers: caches.csi_drivers,
             },
             unused: Mutex::default(),
-            begun: Mutex::default(),
+            pending: Mutex::default(),
             gone,
         });
         move |key| {
@@ -118,23 +118,23 @@ struct AttachDetachController {
     pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     attachments: Cache<VolumeAttachment>,
-    known: StorageCaches,
+    caches: StorageCaches,
     /// Since when each attachment has been unneeded. A new leader restarts the clock, which errs on the safe side.
     unused: Mutex<HashMap<String, Instant>>,
-    begun: Mutex<PendingAttachments>,
+    pending: Mutex<PendingAttachments>,
     /// The last state of deleted Nodes: the host may still be running and writing to its volumes.
     gone: Arc<Mutex<HashMap<String, Arc<Node>>>>,
 }
 
 impl AttachDetachController {
     async fn reconcile(&self, name: &str) -> Result<Action, Error> {
-        let open = self.begun.lock().unresolved(name);
+        let open = self.pending.lock().unresolved(name);
         for (volume, attachment) in open {
             self.resolve_pending(&volume, &attachment).await?;
         }
         let node = self.nodes.get(&ObjectKey::new("", name));
         let attachments = self.attachments.by_index(NODE, name);
-        let wanted = plan::desired_volumes(&self.pods.by_index(NODE, name), &self.known);
+        let wanted = plan::desired_volumes(&self.pods.by_index(NODE, name), &self.caches);
         if wanted.is_empty() && attachments.is_empty() {
             self.gone.lock().remove(name);
             return self.update_node_status(node.as_deref(), &attachments).await;
@@ -149,7 +149,7 @@ impl AttachDetachController {
         };
         let plan = {
             let mut unused = self.unused.lock();
-            let mut pending = self.begun.lock();
+            let mut pending = self.pending.lock();
             let is_wanted = |it: &VolumeAttachment| volume_of(it).is_some_and(|volume| wanted.contains_key(volume));
             for attachment in attachments.iter().filter(|it| is_wanted(it)) {
                 unused.remove(attachment.name());
@@ -173,12 +173,15 @@ impl AttachDetachController {
         for attachment in &plan.attach {
             let volume = volume_of(attachment).unwrap_or_default();
             match self.client.api::<VolumeAttachment>().create(attachment).await {
-                Ok(created) => self.begun.lock().resolve(volume, created.resource_version().parse().ok()),
+                Ok(created) => self
+                    .pending
+                    .lock()
+                    .resolve(volume, created.resource_version().parse().ok()),
                 Err(error) if error.is_already_exists() => self.resolve_pending(volume, attachment.name()).await?,
                 Err(error) => {
                     // After a transport error or timeout it may have been created; the next pass checks.
                     if !error.is_transient() {
-                        self.begun.lock().resolve(volume, None);
+                        self.pending.lock().resolve(volume, None);
                     }
                     return Err(Error::client(format!("attach a volume to node {name}"))(error));
                 }
@@ -237,7 +240,7 @@ impl AttachDetachController {
             Err(error) if error.is_not_found() => None,
             Err(error) => return Err(Error::client(format!("read VolumeAttachment {attachment}"))(error)),
         };
-        self.begun.lock().resolve(volume, revision);
+        self.pending.lock().resolve(volume, revision);
         Ok(())
     }
 
@@ -287,7 +290,7 @@ impl AttachDetachController {
         node: Option<&Node>,
         attachments: &[Arc<VolumeAttachment>],
     ) -> Result<Action, Error> {
-        let attached = plan::attached_volumes(attachments, &self.known);
+        let attached = plan::attached_volumes(attachments, &self.caches);
         let attached_volumes = |status: &NodeStatus| status.volumes_attached.clone().unwrap_or_default();
         if let Some(node) = node
             && node.status.as_ref().map(attached_volumes).unwrap_or_default() != attached

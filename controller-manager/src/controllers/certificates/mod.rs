@@ -260,7 +260,11 @@ fn issue(
     });
     let lifetime = SignedDuration::try_from(lifetime).unwrap_or(SignedDuration::MAX);
     // A short lifetime counts from now, because clients schedule renewal by what they requested.
-    let end = if lifetime < SHORT_LIFETIME { lifetime } else { lifetime - BACKDATE };
+    let end = if lifetime < SHORT_LIFETIME {
+        lifetime
+    } else {
+        lifetime - BACKDATE
+    };
     signing.authority.sign(&CertificateTemplate {
         subject: &wanted.subject,
         public_key: &wanted.public_key,

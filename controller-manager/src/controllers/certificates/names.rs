@@ -181,7 +181,11 @@ mod tests {
         ] {
             let wanted = ParsedCsr::serving(node, dns, ip.parse().unwrap());
             let found = find_foreign_name(&wanted, &taken);
-            assert_eq!(found.is_some(), expected_error.is_some(), "{node} {dns} {ip}: {found:?}");
+            assert_eq!(
+                found.is_some(),
+                expected_error.is_some(),
+                "{node} {dns} {ip}: {found:?}"
+            );
             assert!(found.unwrap_or_default().contains(expected_error.unwrap_or_default()));
         }
         assert_eq!(

@@ -194,7 +194,7 @@ impl DeploymentController {
                     }
                 }
                 DeploymentChange::Status(status) => self.write_status(&deployment, *status).await?,
-                DeploymentChange::LookAgain(after) => action = Action::RequeueAfter(after),
+                DeploymentChange::RequeueAfter(after) => action = Action::RequeueAfter(after),
             }
         }
         Ok(action)

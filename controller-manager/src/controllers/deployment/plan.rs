@@ -44,7 +44,7 @@ pub(crate) enum DeploymentChange {
     Delete(Arc<ReplicaSet>),
     Status(Box<DeploymentStatus>),
     /// Requeue at the progress deadline.
-    LookAgain(Duration),
+    RequeueAfter(Duration),
 }
 
 /// The resolved `maxSurge` and `maxUnavailable`.
@@ -127,7 +127,7 @@ pub(crate) fn plan(observed: &DeploymentState, now: Timestamp) -> Vec<Deployment
     if !semantic::equal(deployment, &after) {
         changes.extend(after.status.map(|status| DeploymentChange::Status(Box::new(status))));
     }
-    changes.extend(wait.map(DeploymentChange::LookAgain));
+    changes.extend(wait.map(DeploymentChange::RequeueAfter));
     changes
 }
 
@@ -397,7 +397,10 @@ impl RolloutPlanner<'_> {
         if desired_replicas(self.deployment) == 0 {
             return -size(set);
         }
-        let annotated = set.annotations().get(MAX_REPLICAS).and_then(|annotated| annotated.parse().ok());
+        let annotated = set
+            .annotations()
+            .get(MAX_REPLICAS)
+            .and_then(|annotated| annotated.parse().ok());
         let before: f64 = annotated
             .filter(|before: &i32| *before > 0)
             .unwrap_or_else(|| {

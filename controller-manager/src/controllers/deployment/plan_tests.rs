@@ -32,7 +32,7 @@ fn summary(changes: &[DeploymentChange]) -> Vec<String> {
         DeploymentChange::Update(set) => Some(format!("{} #{}", image(set), revision_of(&**set))),
         DeploymentChange::Scale { from, set } => Some(format!("{} {from}>{}", image(set), size(set))),
         DeploymentChange::Delete(set) => Some(format!("-{}", image(set))),
-        DeploymentChange::Status(_) | DeploymentChange::LookAgain(_) => None,
+        DeploymentChange::Status(_) | DeploymentChange::RequeueAfter(_) => None,
     };
     changes.iter().filter_map(line).collect()
 }
@@ -230,7 +230,7 @@ fn every_rollout_completes_within_limits() {
                 let changes = planned(&deployment, &sets);
                 let settled = !changes
                     .iter()
-                    .any(|change| !matches!(change, DeploymentChange::LookAgain(_)));
+                    .any(|change| !matches!(change, DeploymentChange::RequeueAfter(_)));
                 changes
                     .into_iter()
                     .for_each(|change| apply(change, &mut deployment, &mut sets));
@@ -274,7 +274,7 @@ fn apply(change: DeploymentChange, deployment: &mut Deployment, sets: &mut Vec<R
         }
         DeploymentChange::Delete(set) => sets.retain(|other| other.uid() != set.uid()),
         DeploymentChange::Status(status) => deployment.status = Some(*status),
-        DeploymentChange::LookAgain(_) => {}
+        DeploymentChange::RequeueAfter(_) => {}
     }
 }
 

@@ -79,7 +79,10 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     setup.informers.device_taint_rules.on_event(move |event| {
         if is_new_spec(event) {
             handler_queue.rules.add_urgent(event.object().key());
-            claims.list().iter().for_each(|claim| handler_queue.add_consumers(claim));
+            claims
+                .list()
+                .iter()
+                .for_each(|claim| handler_queue.add_consumers(claim));
         }
     });
     let client = setup.client.clone();

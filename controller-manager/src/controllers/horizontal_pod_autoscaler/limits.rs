@@ -8,7 +8,7 @@ use api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscalerBehavior};
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ScalingHistory {
     /// Recommendations, before any limit.
-    wishes: Vec<TimestampedReplicas>,
+    recommendations: Vec<TimestampedReplicas>,
     /// Sizes of recent scale-ups.
     growth: Vec<TimestampedReplicas>,
     /// Sizes of recent scale-downs.
@@ -25,9 +25,9 @@ struct TimestampedReplicas {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplicaBounds {
     /// `minReplicas`.
-    pub least: i32,
+    pub min: i32,
     /// `maxReplicas`.
-    pub most: i32,
+    pub max: i32,
     /// The target's `spec.replicas`.
     pub current: i32,
 }
@@ -108,8 +108,8 @@ impl ScalingLimit {
 impl ScalingHistory {
     /// Seeds an empty history with the current replicas, so that a restart does not scale down immediately.
     pub(crate) fn seed(&mut self, current: i32, now: Instant) {
-        if self.wishes.is_empty() {
-            self.wishes.push(TimestampedReplicas {
+        if self.recommendations.is_empty() {
+            self.recommendations.push(TimestampedReplicas {
                 replicas: current,
                 at: now,
             });
@@ -124,20 +124,25 @@ impl ScalingHistory {
         window: Duration,
         now: Instant,
     ) -> LimitedRecommendation {
-        self.wishes.retain(|moment| now.duration_since(moment.at) <= window);
-        let highest = self.wishes.iter().map(|moment| moment.replicas).fold(proposed, i32::max);
-        self.wishes.push(TimestampedReplicas {
+        self.recommendations
+            .retain(|moment| now.duration_since(moment.at) <= window);
+        let highest = self
+            .recommendations
+            .iter()
+            .map(|moment| moment.replicas)
+            .fold(proposed, i32::max);
+        self.recommendations.push(TimestampedReplicas {
             replicas: proposed,
             at: now,
         });
         let fastest = range.current.saturating_mul(2).max(4);
-        let (upper, over) = if range.most > fastest {
+        let (upper, over) = if range.max > fastest {
             (fastest, ScalingLimit::Growth)
         } else {
-            (range.most, ScalingLimit::TooMany)
+            (range.max, ScalingLimit::TooMany)
         };
         let (replicas, limit) = match highest {
-            few if few < range.least => (range.least, ScalingLimit::TooFew),
+            few if few < range.min => (range.min, ScalingLimit::TooFew),
             many if many > upper => (upper, over),
             fits => (fits, ScalingLimit::Within),
         };
@@ -163,7 +168,7 @@ impl ScalingHistory {
         let down_window = stabilization_window(down).unwrap_or(window);
         let within = |window: Duration| {
             let recent = self
-                .wishes
+                .recommendations
                 .iter()
                 .filter(move |moment| now.duration_since(moment.at) < window);
             recent.map(|moment| moment.replicas)
@@ -173,9 +178,9 @@ impl ScalingHistory {
         let lowest = within(up_window).fold(proposed, i32::min);
         let highest = within(down_window).fold(proposed, i32::max);
         let steady = range.current.max(lowest).min(highest);
-        self.wishes
+        self.recommendations
             .retain(|moment| now.duration_since(moment.at) <= up_window.max(down_window));
-        self.wishes.push(TimestampedReplicas {
+        self.recommendations.push(TimestampedReplicas {
             replicas: proposed,
             at: now,
         });
@@ -186,10 +191,10 @@ impl ScalingHistory {
         };
         let (replicas, limit) = if steady > range.current {
             let fastest = self.scale_up_limit(up, range.current, now).max(range.current);
-            let (upper, over) = if range.most > fastest {
+            let (upper, over) = if range.max > fastest {
                 (fastest, ScalingLimit::Growth)
             } else {
-                (range.most, ScalingLimit::TooMany)
+                (range.max, ScalingLimit::TooMany)
             };
             if steady > upper {
                 (upper, over)
@@ -198,10 +203,10 @@ impl ScalingHistory {
             }
         } else if steady < range.current {
             let fastest = self.scale_down_limit(down, range.current, now).min(range.current);
-            let (least, under) = if range.least < fastest {
+            let (least, under) = if range.min < fastest {
                 (fastest, ScalingLimit::Shrinkage)
             } else {
-                (range.least, ScalingLimit::TooFew)
+                (range.min, ScalingLimit::TooFew)
             };
             if steady < least {
                 (least, under)

@@ -52,7 +52,11 @@ fn history_entries(moments: &[(i32, i64)]) -> Vec<TimestampedReplicas> {
 }
 
 fn range(current: i32, least: i32, max: i32) -> ReplicaBounds {
-    ReplicaBounds { least, most: max, current }
+    ReplicaBounds {
+        min: least,
+        max,
+        current,
+    }
 }
 
 #[test]
@@ -85,12 +89,19 @@ fn highest_recent_recommendation_is_used() {
         (&[(9, 300)], 3, 9, 2),
     ] {
         let mut history = ScalingHistory {
-            wishes: history_entries(recommendations),
+            recommendations: history_entries(recommendations),
             ..ScalingHistory::default()
         };
         let limited = history.limit(proposed, range(10, 1, 100), FIVE_MINUTES, now());
-        assert_eq!((limited.replicas, history.wishes.len()), (expected, kept), "{recommendations:?}");
-        assert_eq!(limited.stabilized, (expected != proposed).then_some(Stabilization::Down));
+        assert_eq!(
+            (limited.replicas, history.recommendations.len()),
+            (expected, kept),
+            "{recommendations:?}"
+        );
+        assert_eq!(
+            limited.stabilized,
+            (expected != proposed).then_some(Stabilization::Down)
+        );
     }
 }
 
@@ -132,7 +143,7 @@ fn policies_limit_scaling_rate() {
     ];
     for ((current, proposed, least, max), up, down, growth, shrinkage, expected, limit) in cases {
         let mut history = ScalingHistory {
-            wishes: Vec::new(),
+            recommendations: Vec::new(),
             growth: history_entries(growth),
             shrinkage: history_entries(shrinkage),
         };
@@ -188,11 +199,14 @@ fn stabilization_windows_apply_in_both_directions() {
             scale_down: rules(fast, "Max", down),
         };
         let mut history = ScalingHistory {
-            wishes: history_entries(recommendations),
+            recommendations: history_entries(recommendations),
             ..ScalingHistory::default()
         };
         let limited = history.limit_with_behavior(&behavior, proposed, range(current, 1, 1000), FIVE_MINUTES, now());
-        assert_eq!(limited.replicas, expected, "{recommendations:?} {current} to {proposed}");
+        assert_eq!(
+            limited.replicas, expected,
+            "{recommendations:?} {current} to {proposed}"
+        );
         let reason = if proposed >= current {
             Stabilization::Up
         } else {

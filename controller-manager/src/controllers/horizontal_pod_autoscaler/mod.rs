@@ -63,7 +63,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             events,
             caches,
             settings,
-            known: Mutex::default(),
+            cache: Mutex::default(),
         });
         move |key| {
             let autoscalers = autoscalers.clone();
@@ -78,7 +78,7 @@ struct HorizontalController {
     caches: Caches,
     sources: MetricsClient,
     settings: AutoscalerSettings,
-    known: Mutex<AutoscalerCache>,
+    cache: Mutex<AutoscalerCache>,
 }
 
 /// State kept between reconciles.
@@ -92,7 +92,7 @@ struct AutoscalerCache {
 impl HorizontalController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
         let Some(autoscaler) = self.caches.autoscalers.get(&key) else {
-            let mut state = self.known.lock();
+            let mut state = self.cache.lock();
             state.histories.remove(&key);
             state.selectors.remove(&key);
             return Ok(Action::Done);
@@ -141,7 +141,7 @@ impl HorizontalController {
         };
         let now = Now::read();
         let change = {
-            let mut state = self.known.lock();
+            let mut state = self.cache.lock();
             let history = state.histories.entry(key.clone()).or_default();
             plan(&seen, self.settings, history, report, now)
         };
@@ -160,7 +160,7 @@ impl HorizontalController {
                 tracing::info!(from = before, to = replicas, why, "scaled");
                 report.scaled(replicas, &why);
                 if let (Some(behavior), Some(history)) =
-                    (&spec(autoscaler).behavior, self.known.lock().histories.get_mut(&key))
+                    (&spec(autoscaler).behavior, self.cache.lock().histories.get_mut(&key))
                 {
                     history.record_scale_event(behavior, before, replicas, now.monotonic);
                 }
@@ -178,7 +178,7 @@ impl HorizontalController {
         selection::check_metric_count(spec(autoscaler).metrics.as_ref().map_or(0, Vec::len))?;
         let pods = select_pods(&self.caches.pods, &key.namespace, &selector);
         {
-            let mut state = self.known.lock();
+            let mut state = self.cache.lock();
             state.selectors.insert(key.clone(), selector.clone());
             let other_selectors = state
                 .selectors

@@ -29,7 +29,7 @@ pub struct AutoscalerSettings {
     pub tolerance: f64,
     /// The default scale-down stabilization window.
     pub downscale_stabilization: Duration,
-    pub youth: StartupPeriods,
+    pub startup: StartupPeriods,
 }
 
 /// What can be decided without metrics.
@@ -172,7 +172,7 @@ fn best_proposal(
         wanted: current,
         present: seen.scale.status.as_ref().map_or(0, |status| status.replicas),
         tolerances: tolerances(spec, settings.tolerance),
-        youth: settings.youth,
+        startup: settings.startup,
         now,
     };
     let mut best = None::<ReplicaProposal>;
@@ -238,8 +238,8 @@ fn limit(
     now: Instant,
 ) -> Option<Rescale> {
     let range = ReplicaBounds {
-        least: min_replicas(spec),
-        most: spec.max_replicas,
+        min: min_replicas(spec),
+        max: spec.max_replicas,
         current,
     };
     let window = settings.downscale_stabilization;

@@ -11,7 +11,7 @@ const SETTINGS: AutoscalerSettings = AutoscalerSettings {
     sync_period: Duration::from_secs(15),
     tolerance: 0.1,
     downscale_stabilization: Duration::from_secs(300),
-    youth: StartupPeriods {
+    startup: StartupPeriods {
         cpu_initialization_period: Duration::from_secs(120),
         initial_readiness_delay: Duration::from_secs(10),
     },

@@ -76,8 +76,15 @@ pub(crate) fn propose(
             };
             let about = format!("{} container metric", source.container);
             let container = &*source.container;
-            resource(target, metric_result, &source.name, Some(container), &source.target, status)
-                .map_err(fault("FailedGetContainerResourceMetric", about))
+            resource(
+                target,
+                metric_result,
+                &source.name,
+                Some(container),
+                &source.target,
+                status,
+            )
+            .map_err(fault("FailedGetContainerResourceMetric", about))
         }
         "Pods" => {
             let source = spec.pods.as_ref().ok_or_else(|| unknown_source_error(spec))?;
@@ -166,7 +173,11 @@ fn resource(
     })
 }
 
-fn pods(target: &ScaleTarget<'_>, metric_result: &MetricResult, source: &PodsMetricSource) -> Result<ReplicaProposal, String> {
+fn pods(
+    target: &ScaleTarget<'_>,
+    metric_result: &MetricResult,
+    source: &PodsMetricSource,
+) -> Result<ReplicaProposal, String> {
     let MetricIdentifier { name, .. } = &source.metric;
     let samples = samples(metric_result).map_err(|why| format!("unable to get metric {name}: {why}"))?;
     let wanted = source.target.average_value.as_ref();

@@ -39,7 +39,7 @@ pub(crate) struct ScaleTarget<'a> {
     /// The target's `status.replicas`.
     pub present: i32,
     pub tolerances: Tolerances,
-    pub youth: StartupPeriods,
+    pub startup: StartupPeriods,
     pub now: Timestamp,
 }
 
@@ -129,7 +129,7 @@ impl<'a> ScaleTarget<'a> {
         if self.pods.is_empty() {
             return Err("no pods returned by selector while calculating replica count".to_owned());
         }
-        let census = PodGroups::classify(self.pods, samples, is_cpu, self.youth, self.now);
+        let census = PodGroups::classify(self.pods, samples, is_cpu, self.startup, self.now);
         let mut values: PodValues<'a> = samples.iter().map(|(pod, sample)| (&**pod, sample.value)).collect();
         for pod in census.leaving.iter().chain(&census.unready) {
             values.remove(pod);

@@ -56,7 +56,7 @@ fn target(pods: &[Arc<CachedPod>], replicas: i32) -> ScaleTarget<'_> {
         wanted: replicas,
         present: replicas,
         tolerances: Tolerances { up: 0.1, down: 0.1 },
-        youth: StartupPeriods {
+        startup: StartupPeriods {
             cpu_initialization_period: Duration::from_secs(120),
             initial_readiness_delay: Duration::from_secs(10),
         },

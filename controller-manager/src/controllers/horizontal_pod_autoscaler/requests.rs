@@ -115,9 +115,9 @@ mod tests {
         let container = |name: &str, cpu: &str| json!({"name": name, "resources": {"requests": {"cpu": cpu}}});
         let mut sidecar = container("s", "50m");
         sidecar["restartPolicy"] = "Always".into();
-        let plain =
-            json!({"containers": [container("c", "100m"), container("d", "1")], "initContainers": [container("i", "7"), sidecar]});
-        let whole = json!({"resources": {"requests": {"cpu": "2"}}, "containers": [{"name": "c"}, container("d", "300m")]});
+        let plain = json!({"containers": [container("c", "100m"), container("d", "1")], "initContainers": [container("i", "7"), sidecar]});
+        let whole =
+            json!({"resources": {"requests": {"cpu": "2"}}, "containers": [{"name": "c"}, container("d", "300m")]});
         let memory = json!({"resources": {"requests": {"memory": "1Gi"}}, "containers": [{"name": "c"}]});
         let silent = json!({"containers": [container("c", "100m"), {"name": "d"}]});
         let cases: [(&Value, Option<&str>, Result<i64, &str>); 8] = [

@@ -67,11 +67,7 @@ fn terminated_pod_is_recorded_released_and_counted_once() {
     let mut pod = tracked("p", "Succeeded");
     let plan = planned(&job, std::slice::from_ref(&pod));
     assert_eq!(
-        (
-            plan.release.len(),
-            plan.status.succeeded,
-            count_uncounted(&plan.status)
-        ),
+        (plan.release.len(), plan.status.succeeded, count_uncounted(&plan.status)),
         (0, Some(0), 1)
     );
     assert_eq!(conditions(&plan.status), ["SuccessCriteriaMet"]);

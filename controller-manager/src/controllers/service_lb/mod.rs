@@ -125,7 +125,7 @@ fn node_addresses(nodes: &[Arc<Node>]) -> impl Iterator<Item = IpAddr> {
     addresses.filter_map(|address| address.address.parse().ok())
 }
 
-/// `unavailable_addresses` has all other addresses in the cluster, as computed by [`unavailable_addresses`].
+/// `taken` has all other addresses in the cluster, as computed by [`unavailable_addresses`].
 pub(crate) fn plan(
     service: &Service,
     settings: &LoadBalancerSettings,

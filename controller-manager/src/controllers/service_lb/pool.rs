@@ -135,7 +135,10 @@ mod tests {
             taken.insert(address);
             assigned.push(address.to_string());
         }
-        assert_eq!(assigned, ["10.0.0.9", "10.0.0.200", "10.0.0.201", "10.1.0.0", "10.1.0.1"]);
+        assert_eq!(
+            assigned,
+            ["10.0.0.9", "10.0.0.200", "10.0.0.201", "10.1.0.0", "10.1.0.1"]
+        );
         assert_eq!(pool.first_free(true, &taken), "fd00::".parse().ok());
         assert!(!pool.contains([10, 0, 0, 202].into()));
     }

@@ -26,7 +26,7 @@ const ROLE_LABEL: (&str, &str) = ("keelson.dev/joins-as", "control-plane");
 /// The Secret key that holds the sealed files.
 const SEALED_DATA_KEY: &str = "sealed";
 
-/// Stores `token` in the cluster with the lifetime `ttl`, along with the sealed `fetch_shared_keys` for a control
+/// Stores `token` in the cluster with the lifetime `ttl`, along with the sealed `keys` for a control
 /// plane token.
 pub async fn create(
     api: &ApiClient,

@@ -170,9 +170,9 @@ async fn serve(listener: TcpListener, proxy: Arc<ConsoleProxy>) -> Result<()> {
 #[derive(Debug, PartialEq, Eq)]
 enum ConsoleCaller {
     /// The page with the session token.
-    Known,
+    Authenticated,
     /// Unauthenticated: may load static files and log in.
-    Anybody,
+    Anonymous,
     /// A cross-origin page, or a request with an unexpected `Host`.
     Foreign,
 }
@@ -201,9 +201,9 @@ impl ConsoleProxy {
             .and_then(|text| String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok());
         let is_known = |token: &str| bool::from(token.as_bytes().ct_eq(self.token.as_bytes()));
         if bearer.is_some_and(is_known) || of_socket.is_some_and(|token| is_known(&token)) {
-            ConsoleCaller::Known
+            ConsoleCaller::Authenticated
         } else {
-            ConsoleCaller::Anybody
+            ConsoleCaller::Anonymous
         }
     }
 
@@ -212,7 +212,7 @@ impl ConsoleProxy {
         match decide_action(&caller, request.method(), request.uri().path()) {
             ProxyAction::Refuse(code, why) => error_response(code, why),
             ProxyAction::LogIn => self.log_in(request).await,
-            ProxyAction::PassOn => match self.forward(request).await {
+            ProxyAction::Forward => match self.forward(request).await {
                 Ok(response) => response,
                 Err(error) => error_response(StatusCode::BAD_GATEWAY, &format!("{error:#}")),
             },
@@ -224,7 +224,9 @@ impl ConsoleProxy {
         let body = Limited::new(request.into_body(), 1000).collect().await;
         let presented = body.map(|body| body.to_bytes()).unwrap_or_default();
         let mut code = self.code.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let is_right = code.as_ref().is_some_and(|code| presented.ct_eq(code.as_bytes()).into());
+        let is_right = code
+            .as_ref()
+            .is_some_and(|code| presented.ct_eq(code.as_bytes()).into());
         if !is_right {
             return error_response(StatusCode::FORBIDDEN, "this link is invalid or has already been used");
         }
@@ -282,23 +284,23 @@ enum ProxyAction {
     Refuse(StatusCode, &'static str),
     LogIn,
     /// Forward to an API server as the kubeconfig's user.
-    PassOn,
+    Forward,
 }
 
 fn decide_action(caller: &ConsoleCaller, method: &Method, path: &str) -> ProxyAction {
     let is_open = path.starts_with("/console/") && path != "/console/pages";
     match caller {
-        _ if path.starts_with(POD_PAGES_PREFIX) => ProxyAction::PassOn,
+        _ if path.starts_with(POD_PAGES_PREFIX) => ProxyAction::Forward,
         ConsoleCaller::Foreign => ProxyAction::Refuse(
             StatusCode::FORBIDDEN,
             "only the console's own page may use this address",
         ),
-        ConsoleCaller::Anybody if path == "/console/session" && method == Method::POST => ProxyAction::LogIn,
-        ConsoleCaller::Anybody if !is_open => ProxyAction::Refuse(
+        ConsoleCaller::Anonymous if path == "/console/session" && method == Method::POST => ProxyAction::LogIn,
+        ConsoleCaller::Anonymous if !is_open => ProxyAction::Refuse(
             StatusCode::UNAUTHORIZED,
             "open the link printed by `keelson console` to sign in",
         ),
-        _ => ProxyAction::PassOn,
+        _ => ProxyAction::Forward,
     }
 }
 
@@ -373,17 +375,17 @@ mod tests {
         for (headers, expected) in [
             (
                 &[("host", "127.0.0.1:8"), ("authorization", "Bearer token")][..],
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
             ),
             (
                 &[("host", "localhost:8"), ("sec-websocket-protocol", &socket)],
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
             ),
             (
                 &[("host", "127.0.0.1:8"), ("authorization", "Bearer tokem")],
-                ConsoleCaller::Anybody,
+                ConsoleCaller::Anonymous,
             ),
-            (&[("host", "127.0.0.1:8")], ConsoleCaller::Anybody),
+            (&[("host", "127.0.0.1:8")], ConsoleCaller::Anonymous),
             (
                 &[("host", "evil.example:8"), ("authorization", "Bearer token")],
                 ConsoleCaller::Foreign,
@@ -402,7 +404,7 @@ mod tests {
                     ("origin", "http://127.0.0.1:8"),
                     ("authorization", "Bearer token"),
                 ],
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
             ),
         ] {
             let headers: HeaderMap = headers
@@ -418,39 +420,39 @@ mod tests {
         let refused = |step: &ProxyAction| matches!(step, ProxyAction::Refuse(..));
         for (caller, method, path, expected) in [
             (
-                ConsoleCaller::Anybody,
+                ConsoleCaller::Anonymous,
                 Method::GET,
                 "/console/main.js",
-                Some(ProxyAction::PassOn),
+                Some(ProxyAction::Forward),
             ),
             (
-                ConsoleCaller::Anybody,
+                ConsoleCaller::Anonymous,
                 Method::POST,
                 "/console/session",
                 Some(ProxyAction::LogIn),
             ),
-            (ConsoleCaller::Anybody, Method::POST, "/console/pages", None),
+            (ConsoleCaller::Anonymous, Method::POST, "/console/pages", None),
             (ConsoleCaller::Foreign, Method::POST, "/console/pages", None),
             (
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
                 Method::POST,
                 "/console/pages",
-                Some(ProxyAction::PassOn),
+                Some(ProxyAction::Forward),
             ),
             (
                 ConsoleCaller::Foreign,
                 Method::GET,
                 "/console/page/sealed/",
-                Some(ProxyAction::PassOn),
+                Some(ProxyAction::Forward),
             ),
-            (ConsoleCaller::Anybody, Method::GET, "/api/v1/pods", None),
-            (ConsoleCaller::Anybody, Method::GET, "/console-api/problems", None),
+            (ConsoleCaller::Anonymous, Method::GET, "/api/v1/pods", None),
+            (ConsoleCaller::Anonymous, Method::GET, "/console-api/problems", None),
             (ConsoleCaller::Foreign, Method::GET, "/console/", None),
             (
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
                 Method::GET,
                 "/api/v1/pods",
-                Some(ProxyAction::PassOn),
+                Some(ProxyAction::Forward),
             ),
         ] {
             let found = decide_action(&caller, &method, path);

@@ -78,7 +78,11 @@ pub fn check(
     let mut wrong = WrongDevices::default();
     for name in settings.nodes.keys() {
         let device = settings.device(name).context("no fence device")?;
-        let result = validate_status(device.check(), || is_alive(name, nodes), wrong_devices.contains(name, &device));
+        let result = validate_status(
+            device.check(),
+            || is_alive(name, nodes),
+            wrong_devices.contains(name, &device),
+        );
         if result.as_ref().is_err_and(|error| error.to_string() == WRONG_DEVICE) {
             wrong.0.insert(name.clone(), identity(&device));
         }

@@ -199,16 +199,10 @@ impl NodeList {
             }
         }
         let listed = |node: &&ClusterNode| self.control_planes().any(|machine| machine.name == node.name);
-        let others = nodes
-            .iter()
-            .filter(|node| node.control_plane && !listed(node));
+        let others = nodes.iter().filter(|node| node.control_plane && !listed(node));
         self.others = others.map(|node| node.address).collect();
-        let others = nodes
-            .iter()
-            .filter(|node| own.as_ref() != Some(&node.name));
-        self.known = others
-            .map(|node| (node.address, node.name.clone()))
-            .collect();
+        let others = nodes.iter().filter(|node| own.as_ref() != Some(&node.name));
+        self.known = others.map(|node| (node.address, node.name.clone())).collect();
     }
 
     /// An API client with administrator credentials.

@@ -122,7 +122,9 @@ fn startup_error(units: &[&str]) -> Option<anyhow::Error> {
     )
     .ok()?;
     let message = last_error_line(&journal, unit)?;
-    Some(anyhow!("{unit} failed to start: {message} (see `journalctl -u {unit}`)"))
+    Some(anyhow!(
+        "{unit} failed to start: {message} (see `journalctl -u {unit}`)"
+    ))
 }
 
 /// The daemon's exit message, or else its last logged warning or error.

@@ -54,7 +54,7 @@ pub(crate) struct AdmissionContext<'a> {
     pub features: &'a RuntimeFeatures,
     pub pressures: &'a BTreeSet<PressureCondition>,
     /// Whether the node is shutting down.
-    pub ends: bool,
+    pub is_shutting_down: bool,
     /// Whether the kernel has AppArmor.
     pub apparmor: bool,
     /// Sysctls that pods may set in addition to the safe ones: names, or patterns ending in `*`.
@@ -67,7 +67,7 @@ pub(crate) fn admit<'a>(
     others: impl IntoIterator<Item = &'a Pod>,
     offer: &AdmissionContext<'_>,
 ) -> Result<(), AdmissionRejection> {
-    if offer.ends {
+    if offer.is_shutting_down {
         let message = "Pod was rejected as the node is shutting down.";
         return Err(AdmissionRejection::new(shutdown::REJECTED_REASON, message));
     }

@@ -60,7 +60,7 @@ fn try_admit(pod: &Pod, others: &[Pod], node: &Node) -> Result<(), AdmissionReje
         allocatable: &allocatable,
         features: &features,
         pressures: &BTreeSet::new(),
-        ends: false,
+        is_shutting_down: false,
         apparmor: false,
         sysctls: &[],
     };

@@ -109,7 +109,7 @@ pub(super) fn sample_stats() -> StatsSnapshot {
             tasks: (100, 30),
             file_systems: vec![MountedFsStats {
                 device: "/dev/vda".into(),
-                place: "/".into(),
+                mount_point: "/".into(),
                 space,
             }],
             devices: [((254, 0), "/dev/vda".to_owned())].into(),

@@ -134,14 +134,23 @@ impl CsiDriverRegistry {
             self.update_volume_limits(cluster).await;
             let all = self.prune(&registrations);
             if let Some(kept) = wipes.observe(claims.reachable_drivers(), Instant::now()) {
-                if paced_write(&mut withdrawals, &failure_log, cluster.delete_stale_resource_slices(&kept)).await {
+                if paced_write(
+                    &mut withdrawals,
+                    &failure_log,
+                    cluster.delete_stale_resource_slices(&kept),
+                )
+                .await
+                {
                     wipes.record_deletion()
                 } else {
                     failed = true
                 }
             }
             // After a restart, the CSINode keeps its drivers until the first one has registered.
-            if published.as_ref().map_or(!all.is_empty(), |published| *published != all) {
+            if published
+                .as_ref()
+                .map_or(!all.is_empty(), |published| *published != all)
+            {
                 let labels = self.topology_labels();
                 if paced_write(
                     &mut announcements,

@@ -27,14 +27,14 @@ pub(super) enum EventWrite {
 #[derive(Default)]
 pub(super) struct EventCorrelator {
     /// Each event's first occurrence and count.
-    known: HashMap<u64, (Timestamp, i32)>,
+    series: HashMap<u64, (Timestamp, i32)>,
     budgets: HashMap<u64, (f64, Timestamp)>,
 }
 
 impl EventCorrelator {
     /// The keys of the object and of the event.
     fn keys(&self, occurrence: &Occurrence) -> (u64, u64) {
-        let (about, hasher) = (&occurrence.about, self.known.hasher());
+        let (about, hasher) = (&occurrence.about, self.series.hasher());
         let target = hasher.hash_one((
             &about.kind,
             &about.namespace,
@@ -53,10 +53,10 @@ impl EventCorrelator {
         if !self.take_token(target, occurrence.at) {
             return None;
         }
-        if self.known.len() >= MAX_CACHE_ENTRIES && !self.known.contains_key(&event) {
-            self.known.clear();
+        if self.series.len() >= MAX_CACHE_ENTRIES && !self.series.contains_key(&event) {
+            self.series.clear();
         }
-        let (first, count) = self.known.entry(event).or_insert((occurrence.at, 0));
+        let (first, count) = self.series.entry(event).or_insert((occurrence.at, 0));
         *count += 1;
         let name = format!(
             "{}.{:x}",
@@ -86,7 +86,7 @@ impl EventCorrelator {
 
     /// Forgets an Event that no longer exists, so the next occurrence creates a new one.
     pub(super) fn forget(&mut self, occurrence: &Occurrence) {
-        self.known.remove(&self.keys(occurrence).1);
+        self.series.remove(&self.keys(occurrence).1);
     }
 }
 

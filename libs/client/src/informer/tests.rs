@@ -106,7 +106,10 @@ fn transform_is_applied_before_caching() {
     mirror.replace(&list("3", &[("a", "1")])).unwrap();
     assert_eq!((uid(&mirror), take_events(&events)), (None, vec!["added a".to_owned()]));
     mirror.apply(&event(Modified, config_map("a", "4"))).unwrap();
-    assert_eq!((uid(&mirror), take_events(&events)), (None, vec!["updated a".to_owned()]));
+    assert_eq!(
+        (uid(&mirror), take_events(&events)),
+        (None, vec!["updated a".to_owned()])
+    );
 }
 
 #[test]

@@ -71,21 +71,21 @@ impl<K: Eq + Hash + Clone, V: Clone> TtlCache<K, V> {
 
 pub struct CachingReviewer<R> {
     reviewer: R,
-    lives: ReviewCacheTtls,
+    ttls: ReviewCacheTtls,
     /// Keyed by the token's hash, so that tokens are not stored.
     users: TtlCache<[u8; 32], Option<UserInfo>>,
     decisions: TtlCache<(UserInfo, String, AccessTarget), bool>,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl<R: AccessReviewer> CachingReviewer<R> {
     pub fn new(reviewer: R, lives: ReviewCacheTtls) -> Self {
         Self {
             reviewer,
-            lives,
+            ttls: lives,
             users: TtlCache::new(),
             decisions: TtlCache::new(),
-            trouble: FailureLog::new(
+            failure_log: FailureLog::new(
                 "authenticate and authorize requests",
                 "check that kube-apiserver is running and reachable",
             ),
@@ -94,8 +94,8 @@ impl<R: AccessReviewer> CachingReviewer<R> {
 
     fn record_outcome<T>(&self, result: Result<T, ReviewError>) -> Result<T, ReviewError> {
         match &result {
-            Ok(_) => self.trouble.succeeded(),
-            Err(error) => self.trouble.failed(error),
+            Ok(_) => self.failure_log.succeeded(),
+            Err(error) => self.failure_log.failed(error),
         }
         result
     }
@@ -110,7 +110,7 @@ impl<R: AccessReviewer> AccessReviewer for CachingReviewer<R> {
         }
         let user = self.record_outcome(self.reviewer.authenticate(token).await)?;
         let lifetime = if user.is_some() {
-            self.lives.token
+            self.ttls.token
         } else {
             INVALID_TOKEN_TTL
         };
@@ -124,7 +124,7 @@ impl<R: AccessReviewer> AccessReviewer for CachingReviewer<R> {
             return Ok(allowed);
         }
         let allowed = self.record_outcome(self.reviewer.is_allowed(user, verb, target).await)?;
-        let lifetime = if allowed { self.lives.yes } else { self.lives.no };
+        let lifetime = if allowed { self.ttls.yes } else { self.ttls.no };
         self.decisions.put(key, allowed, lifetime);
         Ok(allowed)
     }

@@ -5,13 +5,13 @@ use super::*;
 /// A cluster in which the token `good` belongs to a scraper that may read metrics, as may the user `monitor`.
 #[derive(Default)]
 struct FakeReviewer {
-    asked: AtomicUsize,
+    reviews: AtomicUsize,
 }
 
 #[async_trait]
 impl AccessReviewer for Arc<FakeReviewer> {
     async fn authenticate(&self, token: &str) -> Result<Option<UserInfo>, ReviewError> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.reviews.fetch_add(1, Ordering::Relaxed);
         if token == "late" {
             return Err("no answer".into());
         }
@@ -22,7 +22,7 @@ impl AccessReviewer for Arc<FakeReviewer> {
     }
 
     async fn is_allowed(&self, user: &UserInfo, verb: &str, target: &AccessTarget) -> Result<bool, ReviewError> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.reviews.fetch_add(1, Ordering::Relaxed);
         if user.name == "unlucky" {
             return Err("no answer".into());
         }
@@ -87,11 +87,11 @@ async fn endpoints_require_rbac_permission() {
         let status = outcome.map_or_else(|refusal| refusal.status.as_u16(), |()| 200);
         assert_eq!(status, expected, "{who:?} {token} {targets:?}");
     }
-    let reviews = cluster.asked.load(Ordering::Relaxed);
+    let reviews = cluster.reviews.load(Ordering::Relaxed);
     for token in ["good", "bad"] {
         let _ = access.check(None, &get(token), &metrics).await;
     }
-    assert_eq!(cluster.asked.load(Ordering::Relaxed), reviews, "answers are kept");
+    assert_eq!(cluster.reviews.load(Ordering::Relaxed), reviews, "answers are kept");
     for (targets, expected) in [
         (&pods[..], "resource=nodes, subresource(s)=[pods proxy]"),
         (&waiting, "path=/debug/pods/team/web"),
@@ -123,5 +123,5 @@ async fn settings_control_which_requests_are_reviewed() {
     let open = access.with_always_allow(true);
     assert_eq!(open.check(certificate("anyone", "team"), &get(""), &pods).await, Ok(()));
     assert!(open.check(None, &get(""), &pods).await.is_err());
-    assert_eq!(cluster.asked.load(Ordering::Relaxed), 0);
+    assert_eq!(cluster.reviews.load(Ordering::Relaxed), 0);
 }

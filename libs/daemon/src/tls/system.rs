@@ -145,6 +145,9 @@ mod tests {
             )
         );
         assert_eq!(search_paths("/a.pem", ""), (vec!["/a.pem".to_owned()], Vec::new()));
-        assert_eq!(search_paths("", "/b:/c"), (defaults.0, vec!["/b".to_owned(), "/c".to_owned()]));
+        assert_eq!(
+            search_paths("", "/b:/c"),
+            (defaults.0, vec!["/b".to_owned(), "/c".to_owned()])
+        );
     }
 }

@@ -137,7 +137,10 @@ impl FieldSet {
         let mut common = FieldSet::default();
         for (step, node) in &self.nodes {
             if let Some(other_node) = other.nodes.get(step) {
-                let (member, children) = (node.member && other_node.member, node.children.intersection(&other_node.children));
+                let (member, children) = (
+                    node.member && other_node.member,
+                    node.children.intersection(&other_node.children),
+                );
                 common.put(|| step.clone(), FieldSetNode { member, children });
             }
         }

@@ -33,7 +33,7 @@ fn strict(bytes: &[u8], ty: Option<FieldType>) -> Result<(Value, Vec<String>), E
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
     let value = StrictDeserializer {
         found: &found,
-        place: JsonPath::Root,
+        path: JsonPath::Root,
         ty,
     }
     .deserialize(&mut deserializer)
@@ -109,7 +109,7 @@ impl fmt::Display for JsonPath<'_> {
 #[derive(Clone, Copy)]
 struct StrictDeserializer<'a> {
     found: &'a RefCell<Vec<String>>,
-    place: JsonPath<'a>,
+    path: JsonPath<'a>,
     ty: Option<FieldType>,
 }
 
@@ -118,7 +118,7 @@ impl StrictDeserializer<'_> {
     fn record_error(&self, what: &str, key: &str) {
         let mut found = self.found.borrow_mut();
         if found.len() < MAX_STRICT_ERRORS {
-            let text = format!("{what} field {:?}", JsonPath::Field(&self.place, key).to_string());
+            let text = format!("{what} field {:?}", JsonPath::Field(&self.path, key).to_string());
             if !found.contains(&text) {
                 found.push(text);
             }
@@ -140,8 +140,8 @@ impl StrictDeserializer<'_> {
             }),
             None => None,
         };
-        let path = JsonPath::Field(&self.place, key);
-        StrictDeserializer { ty, place: path, ..*self }
+        let path = JsonPath::Field(&self.path, key);
+        StrictDeserializer { ty, path, ..*self }
     }
 }
 
@@ -191,8 +191,8 @@ impl<'de> Visitor<'de> for StrictDeserializer<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
         let mut items = Vec::new();
         loop {
-            let path = JsonPath::Item(&self.place, items.len());
-            match seq.next_element_seed(StrictDeserializer { place: path, ..self })? {
+            let path = JsonPath::Item(&self.path, items.len());
+            match seq.next_element_seed(StrictDeserializer { path, ..self })? {
                 Some(item) => items.push(item),
                 None => return Ok(Value::Array(items)),
             }

@@ -296,8 +296,9 @@ fn in_order(
         &first_indexes(server_order, merge_key),
     );
     let position = |order: &HashMap<&Value, usize>, item: &Value| order.get(identity(item, merge_key)?).copied();
-    let (mut named, mut others): (Vec<Value>, Vec<Value>) =
-        merged.into_iter().partition(|item| position(patch_order, item).is_some());
+    let (mut named, mut others): (Vec<Value>, Vec<Value>) = merged
+        .into_iter()
+        .partition(|item| position(patch_order, item).is_some());
     named.sort_by_cached_key(|item| position(patch_order, item));
     others.sort_by_cached_key(|item| position(server_order, item));
     let mut ordered = Vec::with_capacity(named.len() + others.len());

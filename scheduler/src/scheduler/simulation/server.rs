@@ -12,30 +12,30 @@ use crate::scheduler::BindError;
 
 /// Delivered objects of one kind, and the pending events in order.
 pub(super) struct SimulatedWatch<T> {
-    heard: BTreeMap<String, Arc<T>>,
-    coming: VecDeque<(String, Option<Arc<T>>)>,
+    delivered: BTreeMap<String, Arc<T>>,
+    undelivered: VecDeque<(String, Option<Arc<T>>)>,
 }
 
 impl<T> Default for SimulatedWatch<T> {
     fn default() -> Self {
         Self {
-            heard: BTreeMap::new(),
-            coming: VecDeque::new(),
+            delivered: BTreeMap::new(),
+            undelivered: VecDeque::new(),
         }
     }
 }
 
 impl<T> SimulatedWatch<T> {
     pub(super) fn next(&mut self) -> Option<Event<T>> {
-        let (name, object) = self.coming.pop_front()?;
+        let (name, object) = self.undelivered.pop_front()?;
         self.deliver(name, object)
     }
 
     fn deliver(&mut self, name: String, object: Option<Arc<T>>) -> Option<Event<T>> {
         let Some(new) = object else {
-            return self.heard.remove(&name).map(Event::Deleted);
+            return self.delivered.remove(&name).map(Event::Deleted);
         };
-        Some(match self.heard.insert(name, new.clone()) {
+        Some(match self.delivered.insert(name, new.clone()) {
             Some(old) => Event::Updated { old, new },
             None => Event::Added(new),
         })
@@ -43,23 +43,28 @@ impl<T> SimulatedWatch<T> {
 
     /// Relists. Unchanged objects yield events only if the store was `replaced`; pending events are lost.
     fn list(&mut self, all: BTreeMap<String, Arc<T>>, replaced: bool) -> Vec<Event<T>> {
-        self.coming.clear();
+        self.undelivered.clear();
         let gone: Vec<String> = self
-            .heard
+            .delivered
             .keys()
             .filter(|name| !all.contains_key(*name))
             .cloned()
             .collect();
         let gone = gone.into_iter().map(|name| (name, None));
         let is_news = |(name, object): &(String, Arc<T>)| {
-            replaced || self.heard.get(name).is_none_or(|existing| !Arc::ptr_eq(existing, object))
+            replaced
+                || self
+                    .delivered
+                    .get(name)
+                    .is_none_or(|existing| !Arc::ptr_eq(existing, object))
         };
         let all = all
             .into_iter()
             .filter(is_news)
             .map(|(name, object)| (name, Some(object)));
         let events: Vec<_> = gone.chain(all).collect();
-        events.into_iter()
+        events
+            .into_iter()
             .filter_map(|(name, object)| self.deliver(name, object))
             .collect()
     }
@@ -89,7 +94,9 @@ impl SimulatedApiServer {
         pod.metadata.resource_version = Some(self.revision.to_string());
         let info = Arc::new(PodInfo::new(&pod));
         self.infos.insert(pod.name().to_owned(), info.clone());
-        self.pod_watch.coming.push_back((pod.name().to_owned(), Some(info)));
+        self.pod_watch
+            .undelivered
+            .push_back((pod.name().to_owned(), Some(info)));
         self.pods.insert(pod.name().to_owned(), pod);
     }
 
@@ -103,7 +110,7 @@ impl SimulatedApiServer {
     pub(super) fn remove_pod(&mut self, name: &str) {
         self.infos.remove(name);
         if self.pods.remove(name).is_some() {
-            self.pod_watch.coming.push_back((name.to_owned(), None));
+            self.pod_watch.undelivered.push_back((name.to_owned(), None));
         }
     }
 
@@ -119,13 +126,15 @@ impl SimulatedApiServer {
 
     pub(super) fn put_node(&mut self, node: Arc<Node>) {
         let name = node.name().to_owned();
-        self.node_watch.coming.push_back((name.clone(), Some(node.clone())));
+        self.node_watch
+            .undelivered
+            .push_back((name.clone(), Some(node.clone())));
         self.nodes.insert(name, node);
     }
 
     pub(super) fn remove_node(&mut self, name: &str) {
         if self.nodes.remove(name).is_some() {
-            self.node_watch.coming.push_back((name.to_owned(), None));
+            self.node_watch.undelivered.push_back((name.to_owned(), None));
         }
     }
 
@@ -136,7 +145,7 @@ impl SimulatedApiServer {
     pub(super) fn bind(&mut self, name: &str, uid: &str, node: &str) -> Result<(), BindError> {
         let pod = self.pods.get(name).filter(|pod| pod.uid() == uid && !pod.is_deleting());
         if pod.is_none() || self.node_of(name).is_some() {
-            return Err(BindError::Moot);
+            return Err(BindError::Obsolete);
         }
         self.change_pod(name, |pod| {
             pod.spec.get_or_insert_default().node_name = Some(node.to_owned());

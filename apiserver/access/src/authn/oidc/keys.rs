@@ -24,10 +24,10 @@ pub(crate) struct RemoteKeySet {
     discovery_url: Option<String>,
     outgoing: Egress,
     roots: TrustRoots,
-    known: ArcSwap<Vec<PublicKey>>,
+    cached: ArcSwap<Vec<PublicKey>>,
     /// Held during a fetch, so that concurrent callers share it.
     last: tokio::sync::Mutex<Option<LastFetch>>,
-    told: FailureLatch,
+    failure_latch: FailureLatch,
 }
 
 struct LastFetch {
@@ -42,9 +42,9 @@ impl RemoteKeySet {
             discovery_url,
             outgoing,
             roots,
-            known: ArcSwap::default(),
+            cached: ArcSwap::default(),
             last: tokio::sync::Mutex::default(),
-            told: FailureLatch::default(),
+            failure_latch: FailureLatch::default(),
         }
     }
 
@@ -57,7 +57,7 @@ impl RemoteKeySet {
     pub(crate) fn adopt(&self, other: &Self) {
         let source = |keys: &Self| (keys.issuer.clone(), keys.discovery_url.clone(), keys.roots.clone());
         if source(self) == source(other) {
-            self.known.store(other.known.load_full());
+            self.cached.store(other.cached.load_full());
         }
     }
 
@@ -67,7 +67,7 @@ impl RemoteKeySet {
     ///
     /// No key matches, or the keys cannot be fetched.
     pub(crate) async fn verify(&self, token: &str) -> Result<Value, String> {
-        let cached_keys = self.known.load_full();
+        let cached_keys = self.cached.load_full();
         match jwt::verify(token, &cached_keys) {
             Err(JwtError::Signature) => {}
             outcome => return outcome.map_err(|error| error.to_string()),
@@ -79,7 +79,7 @@ impl RemoteKeySet {
     /// Returns keys newer than `cached_keys`, fetching them if needed.
     async fn refresh(&self, cached_keys: &PublicKeys) -> Result<PublicKeys, String> {
         let mut last = self.last.lock().await;
-        let current = self.known.load_full();
+        let current = self.cached.load_full();
         if !Arc::ptr_eq(&current, cached_keys) {
             return Ok(current);
         }
@@ -90,12 +90,12 @@ impl RemoteKeySet {
         let failed = outcome.as_ref().err().cloned();
         let issuer = &self.issuer;
         match &failed {
-            Some(why) if self.told.record_failure() => tracing::warn!(
+            Some(why) if self.failure_latch.record_failure() => tracing::warn!(
                 issuer,
                 why,
                 "cannot fetch the keys of an OIDC issuer: tokens not signed by a cached key are rejected until its discovery document and key set are reachable"
             ),
-            None if self.told.record_success() => {
+            None if self.failure_latch.record_success() => {
                 tracing::info!(issuer, "the keys of an OIDC issuer can be read again")
             }
             _ => {}
@@ -105,7 +105,7 @@ impl RemoteKeySet {
             failed,
         });
         let keys = outcome?;
-        self.known.store(keys.clone());
+        self.cached.store(keys.clone());
         Ok(keys)
     }
 
@@ -141,7 +141,7 @@ impl RemoteKeySet {
     /// Transport errors and non-2xx statuses.
     pub(crate) async fn get(&self, url: &str, headers: HeaderMap) -> Result<bytes::Bytes, String> {
         let target = EgressTarget {
-            place: Destination::Url(url.to_owned()),
+            destination: Destination::Url(url.to_owned()),
             roots: self.roots.clone(),
             identity: None,
         };

@@ -18,11 +18,11 @@ enum ProbeResult {
     /// No response: the server is down, or its certificate is from another CA.
     None,
     /// The client certificate was not authenticated.
-    Stranger,
+    Unauthenticated,
     /// The client certificate was authenticated.
-    Known,
+    Authenticated,
     /// The request was allowed, as it may be for any client.
-    Everybody,
+    Allowed,
 }
 
 /// Probes a node. `administrator` is used for the checks that need permissions.
@@ -50,8 +50,8 @@ pub async fn probe_node(administrator: &ApiClient, change: &CaRotation, machine:
             };
             seen.answers &= of_new != ProbeResult::None;
             seen.is_new &= is_new;
-            seen.trusts_new &= matches!(of_new, ProbeResult::Known | ProbeResult::Everybody);
-            seen.trusts_old |= probe_server(server, path, shown, old).await == ProbeResult::Known;
+            seen.trusts_new &= matches!(of_new, ProbeResult::Authenticated | ProbeResult::Allowed);
+            seen.trusts_old |= probe_server(server, path, shown, old).await == ProbeResult::Authenticated;
         }
     }
     if machine.control_plane {
@@ -80,10 +80,10 @@ async fn probe_server(server: &str, path: &str, shown: &CaProbe, caller: &CaProb
         return ProbeResult::None;
     };
     match api.at_daemon(server).read(path).await {
-        Ok(_) => ProbeResult::Everybody,
+        Ok(_) => ProbeResult::Allowed,
         Err(error) if api::status_code(&error).is_none() => ProbeResult::None,
-        Err(error) if error.to_string().contains(PROBE_USER) => ProbeResult::Known,
-        Err(_) => ProbeResult::Stranger,
+        Err(error) if error.to_string().contains(PROBE_USER) => ProbeResult::Authenticated,
+        Err(_) => ProbeResult::Unauthenticated,
     }
 }
 

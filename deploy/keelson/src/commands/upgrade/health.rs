@@ -144,7 +144,10 @@ mod tests {
             let judged = check_node_status(&lease(renewed), &node(ready), start).map_err(|error| error.to_string());
             match expected_error {
                 None => assert_eq!(judged, Ok(())),
-                Some(expected_error) => assert!(judged.is_err_and(|error| error.contains(expected_error)), "{expected_error}"),
+                Some(expected_error) => assert!(
+                    judged.is_err_and(|error| error.contains(expected_error)),
+                    "{expected_error}"
+                ),
             }
         }
         assert!(check_node_status(&lease("2026-01-01T10:00:01Z"), &json!({}), start).is_err());

@@ -42,25 +42,25 @@ const GATEWAY_PORTS: [u16; 3] = [80, 443, 10254];
 #[derive(Debug, PartialEq, Eq)]
 enum PreflightFinding {
     /// An error: the host cannot be a node.
-    Stops(String),
+    Fatal(String),
     /// A warning: the host can be a node, but this will cause problems later.
-    Bites(String),
+    Warning(String),
 }
 
-use PreflightFinding::{Bites, Stops};
+use PreflightFinding::{Fatal, Warning};
 
 pub fn run() -> Result<()> {
     let facts = HostFacts::gather()?;
     let control_plane = !facts.missing_daemons.contains(&"kube-apiserver");
     let mut findings = evaluate(&facts, control_plane);
     if !control_plane {
-        findings.push(Bites(
+        findings.push(Warning(
             "kube-apiserver is not installed, so this host can only join as a worker node".into(),
         ));
     }
     // The firewall check needs the binaries.
     if facts.missing_programs.is_empty() && !facts.missing_daemons.contains(&"kube-proxy") {
-        findings.extend(facts::firewalls().into_iter().map(Bites));
+        findings.extend(facts::firewalls().into_iter().map(Warning));
     }
     report(&findings)?;
     if findings.is_empty() {
@@ -78,22 +78,22 @@ pub fn check(control_plane: bool) -> Result<()> {
 pub fn warnings(control_plane: bool) -> Result<Vec<String>> {
     let findings = evaluate(&HostFacts::gather()?, control_plane).into_iter();
     let texts = findings.filter_map(|finding| match finding {
-        Bites(text) => Some(text),
-        Stops(_) => None,
+        Warning(text) => Some(text),
+        Fatal(_) => None,
     });
     Ok(texts.chain(facts::firewalls()).collect())
 }
 
 fn report(findings: &[PreflightFinding]) -> Result<()> {
     for finding in findings {
-        if let Bites(text) = finding {
+        if let Warning(text) = finding {
             output::line(format_args!("warning: {text}"));
             crate::system::report::push("warnings", text);
         }
     }
     let stops = findings.iter().filter_map(|finding| match finding {
-        Stops(text) => Some(text.as_str()),
-        Bites(_) => None,
+        Fatal(text) => Some(text.as_str()),
+        Warning(_) => None,
     });
     let stops: Vec<&str> = stops.collect();
     crate::system::report::set("errors", &stops);
@@ -103,10 +103,10 @@ fn report(findings: &[PreflightFinding]) -> Result<()> {
 
 fn evaluate(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> {
     if !facts.is_root {
-        return vec![Stops("this command must be run as root".into())];
+        return vec![Fatal("this command must be run as root".into())];
     }
     if !facts.has_systemd {
-        return vec![Stops("this host is not running systemd, which Keelson requires".into())];
+        return vec![Fatal("this host is not running systemd, which Keelson requires".into())];
     }
     let mut findings = Vec::new();
     if !facts.missing_programs.is_empty() {
@@ -119,7 +119,7 @@ fn evaluate(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> {
             }
             _ => "",
         }));
-        findings.push(Stops(format!(
+        findings.push(Fatal(format!(
             "required software is missing: install the packages {packages}{alternatives}"
         )));
     }
@@ -131,7 +131,7 @@ fn evaluate(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> {
     let missing: Vec<&str> = facts.missing_daemons.iter().filter(is_needed).copied().collect();
     if !missing.is_empty() {
         let missing = missing.join(", ");
-        findings.push(Stops(format!(
+        findings.push(Fatal(format!(
             "{missing}: not found; install the Keelson binaries in the same directory as keelson"
         )));
     }
@@ -141,23 +141,23 @@ fn evaluate(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> {
     {
         let need =
             format!("the control plane requires systemd {MIN_SYSTEMD_VERSION} or later, but this host has {version}");
-        findings.push(Stops(need));
+        findings.push(Fatal(need));
     }
     if let Some(file) = &facts.other_kubernetes {
-        findings.push(Stops(format!(
+        findings.push(Fatal(format!(
             "{} belongs to another Kubernetes installation: remove that first, for example with `kubeadm reset`",
             file.display()
         )));
     }
     if let Some(file) = &facts.kubeadm_drop_in {
-        findings.push(Stops(format!(
+        findings.push(Fatal(format!(
             "{} would start kubeadm's kubelet instead of Keelson's: remove the package kubeadm, or mask the file with `install -D -m 644 /dev/null /etc/{}`",
             file.display(),
             facts::KUBEADM_DROP_IN
         )));
     }
     if let Some(error) = &facts.nftables {
-        findings.push(Stops(format!(
+        findings.push(Fatal(format!(
             "the kernel does not support nftables, which Services require: {error}"
         )));
     }
@@ -175,12 +175,12 @@ fn check_ports(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> 
         let holder = facts.listeners.iter().find(|l| l.port == *port && l.is_tcp)?;
         if holder.program.as_deref() == Some(*daemon) {
             let remedy = "run `keelson reset` first";
-            return Some(Stops(format!(
+            return Some(Fatal(format!(
                 "{daemon} is already running, so this host is already in a cluster; {remedy}"
             )));
         }
         let owner = holder.owner_name();
-        Some(Stops(format!(
+        Some(Fatal(format!(
             "port {port}, needed by {daemon}, is in use by {owner}: stop it or change its port"
         )))
     });
@@ -192,14 +192,14 @@ fn check_ports(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> 
     });
     findings.extend(others.map(|listener| {
         let (port, owner) = (listener.port, listener.owner_name());
-        Bites(format!(
+        Warning(format!(
             "port {port} is in use by {owner}, so {GATEWAY} cannot listen on it: free the port, or use --without-gateway"
         ))
     }));
     let is_resolver =
         |l: &&ListeningSocket| l.port == DNS_PORT && l.is_everywhere && l.program.as_deref() != Some("kube-proxy");
     if let Some(resolver) = facts.listeners.iter().find(is_resolver) {
-        findings.push(Bites(format!(
+        findings.push(Warning(format!(
             "port 53 is in use on all addresses by {}, so DNS will not work in pods: make it listen only on this host's own addresses (`bind-interfaces` for dnsmasq, `listen-on` for named, `interface` for unbound)",
             resolver.owner_name()
         )));
@@ -210,7 +210,7 @@ fn check_ports(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> 
 fn check_environment(facts: &HostFacts) -> Vec<PreflightFinding> {
     let mut findings = Vec::new();
     if facts.is_clock_right == Some(false) {
-        findings.push(Bites(
+        findings.push(Warning(
             "the system clock is not synchronized, and certificates depend on it: install systemd-timesyncd or chrony"
                 .into(),
         ));
@@ -220,27 +220,27 @@ fn check_environment(facts: &HostFacts) -> Vec<PreflightFinding> {
         .filter(|wanted| !facts.controllers.iter().any(|found| found == wanted))
         .collect();
     if !missing.is_empty() {
-        findings.push(Bites(format!(
+        findings.push(Warning(format!(
             "the kernel lacks the cgroup controller for {}, so pod limits cannot be enforced: add cgroup_enable={} to the kernel command line",
             missing.join(" and "),
             missing[0]
         )));
     }
-    findings.extend(facts.selinux.map(|text| Bites(text.into())));
+    findings.extend(facts.selinux.map(|text| Warning(text.into())));
     for file in &facts.other_networks {
-        findings.push(Bites(format!(
+        findings.push(Warning(format!(
             "{} overrides Keelson's pod network: remove it if it is left over from an earlier cluster",
             file.display()
         )));
     }
     if let Some(memory) = facts.memory.filter(|memory| *memory < MIN_MEMORY_BYTES) {
-        findings.push(Bites(format!(
+        findings.push(Warning(format!(
             "{} MiB of memory leaves almost none for pods: at least 1 GiB is recommended",
             memory >> 20
         )));
     }
     if let Some(free) = facts.free_disk.filter(|free| *free < MIN_FREE_DISK_PERCENT) {
-        findings.push(Bites(format!(
+        findings.push(Warning(format!(
             "the file system of /var/lib has {free}% free, and below {MIN_FREE_DISK_PERCENT}% the node accepts no pods: free up disk space"
         )));
     }
@@ -310,7 +310,7 @@ mod tests {
                 ..HostFacts::default()
             };
             let names_it =
-                |finding: &PreflightFinding| matches!(finding, Stops(text) if text.contains("10-kubeadm.conf"));
+                |finding: &PreflightFinding| matches!(finding, Fatal(text) if text.contains("10-kubeadm.conf"));
             assert_eq!(evaluate(&facts, false).iter().any(names_it), is_error);
         }
     }
@@ -388,8 +388,8 @@ mod tests {
             let messages: Vec<String> = evaluate(&facts, control_plane)
                 .into_iter()
                 .map(|finding| match finding {
-                    Stops(text) => format!("STOP {text}"),
-                    Bites(text) => format!("LATER {text}"),
+                    Fatal(text) => format!("STOP {text}"),
+                    Warning(text) => format!("LATER {text}"),
                 })
                 .collect();
             assert_eq!(messages.is_empty(), expected.is_empty(), "{expected:?}: {messages:?}");
@@ -399,7 +399,7 @@ mod tests {
 
     #[test]
     fn all_errors_are_reported_at_once() {
-        let findings = [Stops("one".into()), Bites("two".into()), Stops("three".into())];
+        let findings = [Fatal("one".into()), Warning("two".into()), Fatal("three".into())];
         let message = report(&findings).expect_err("it stops").to_string();
         assert!(
             message.contains("one") && message.contains("three") && !message.contains("two"),

@@ -123,7 +123,10 @@ pub fn qualify_plugin_names(config: &mut DocumentMut, defaults: &DocumentMut) {
     let full_names = keys(defaults, &["plugins"]);
     let qualify = |name: &str| match name.contains('.') {
         true => Some(name.to_owned()),
-        false => full_names.iter().find(|full| full.rsplit('.').next() == Some(name)).cloned(),
+        false => full_names
+            .iter()
+            .find(|full| full.rsplit('.').next() == Some(name))
+            .cloned(),
     };
     for name in keys(config, &["plugins"]) {
         let plugins = table(config, &["plugins"]);
