@@ -7,37 +7,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use access::authn::bootstrap::BootstrapTokens;
-use access::authn::service_account::ServiceAccountTokens;
-use access::authn::static_tokens::StaticTokens;
-use access::authn::tokens::TokenChain;
-use access::authn::webhook::TokenWebhook;
-use access::authn::{self, AuthenticatorChain};
+use access::authn::AuthenticatorChain;
 use access::authz::{self, Authorizers};
 use admission::webhook::AdmissionWebhooks;
 use admission::{AdmissionChain, PluginContext as AdmissionContext};
 use anyhow::Context;
-use daemon::config::{ConfigError, parse_duration_flag};
+use daemon::config::ConfigError;
 use daemon::health::DaemonStatus;
 use daemon::http::ServerLimits;
 use daemon::tls::{ClientAuth, ClientTls, ServerTls};
 use daemon::{Shutdown, critical};
 use egress::Egress;
-use egress::kubeconfig::KubeconfigClient;
 use egress::tls::{ClientIdentity, TrustRoots};
 use endpoints::aggregation::{Aggregator, peers};
-use endpoints::console::{Console, OidcLogin};
 use endpoints::flowcontrol::FlowControl;
 use endpoints::http::metrics::ServerMetrics;
 use endpoints::http::stack::{serve, stack};
 use endpoints::{grpc, http};
-use raft::{ChannelFactory, RaftConfig, RaftMember, RaftStore, tls_channels};
+use raft::{ChannelFactory, RaftStore, tls_channels};
 use registry::Registry;
 use registry::catalog::CustomKindCatalog;
-use store::quota::QuotaStore;
 use store::vault::{PlaintextVault, Vault};
-use store::{MemoryStore, RevisionStamper, Store};
 
+mod authn_setup;
 #[cfg(test)]
 mod authorization_tests;
 mod backups;
@@ -49,28 +41,23 @@ mod external_signer;
 mod flow_schemas;
 mod gateway_api;
 mod health;
+mod housekeeping;
 mod peer_refresh;
 mod reviews;
 mod server_leases;
 mod storage_quota;
+mod store_setup;
 mod token_setup;
 mod unix_channel;
 mod virtual_address;
 
-use config::{Config, StorageBackend};
-use encryption::EncryptionKeys;
-use encryption::config::EncryptionSource;
+use config::Config;
 use health::{StartupProgress, StartupStep};
 use reviews::ReviewHandler;
 use server_leases::ServerLeases;
 
-/// Writes the store revision into an object's `resourceVersion`.
-const STAMP: RevisionStamper = api::codec::set_resource_version;
-/// The file in the data directory with which `keelson init` lets one start create a cluster.
-const BOOTSTRAP_REQUEST_FILE: &str = "bootstrap";
 /// How long a stopping server tries to remove itself from the endpoints.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-const OBJECT_COUNT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Serves until shutdown.
 ///
@@ -102,14 +89,14 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         serving_tls: Some(tls.clone()),
     };
     status.register_metrics(&metrics.registry);
-    let encryption = load_encryption(&config, &metrics).await?;
+    let encryption = store_setup::load_encryption(&config, &metrics).await?;
     let keys = encryption.as_ref().map(|(keys, _)| keys.clone());
     let vault: Arc<dyn Vault> = match &keys {
         Some(keys) => keys.clone(),
         None => Arc::new(PlaintextVault),
     };
-    let (store, raft) = open_store(&config, connect, &metrics, keys).await?;
-    let (store, bounded) = with_quota(&config, store, raft.as_ref());
+    let (store, raft) = store_setup::open_store(&config, connect, &metrics, keys).await?;
+    let (store, bounded) = store_setup::with_quota(&config, store, raft.as_ref());
     let kms = Arc::new(parking_lot::Mutex::new(Ok(())));
     if let (Some((keys, source)), Some(raft)) = (encryption, raft.clone()) {
         let rewrite = move || {
@@ -130,8 +117,8 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
     let outgoing = Egress::new(store.clone()).with_selector(config.egress_selector.clone());
     let catalog = Arc::new(CustomKindCatalog::new(outgoing.clone()));
     authz::config::start(&config.authorization, &authorizers, &outgoing, &shutdown)?;
-    let chain = token_chain(&config, &outgoing, tokens.clone(), &store, &shutdown)?;
-    let console = console(&config, &chain)?;
+    let chain = authn_setup::token_chain(&config, &outgoing, tokens.clone(), &store, &shutdown)?;
+    let console = authn_setup::console(&config, &chain)?;
     let admission = AdmissionContext {
         store: store.clone(),
         catalog: catalog.clone(),
@@ -350,14 +337,20 @@ async fn start(
         admission::policy::type_check::run(registry.clone(), shutdown.clone()),
     );
     if !config.compaction.is_zero() {
-        let compaction = compact(registry.store().clone(), config.compaction);
+        let compaction = housekeeping::compact(registry.store().clone(), config.compaction);
         let shutdown = shutdown.clone();
         critical::spawn("compaction", async move {
             shutdown.run_until(compaction).await;
         });
     }
-    critical::spawn("counts of objects", count_objects(state.clone(), shutdown.clone()));
-    critical::spawn("metrics cleanup", forget_removed_kinds(state.clone(), shutdown.clone()));
+    critical::spawn(
+        "counts of objects",
+        housekeeping::count_objects(state.clone(), shutdown.clone()),
+    );
+    critical::spawn(
+        "metrics cleanup",
+        housekeeping::forget_removed_kinds(state.clone(), shutdown.clone()),
+    );
     if config.aggregation.peer_ca.is_some() {
         let refresh = peer_refresh::run(state.clone(), leases.clone(), config.advertise, shutdown.clone());
         critical::spawn("resources of other API servers", refresh);
@@ -372,107 +365,12 @@ async fn start(
     }
 }
 
-/// On every interval, compacts the store to the revision of the previous interval.
-async fn compact(store: Arc<dyn Store>, interval: Duration) {
-    loop {
-        let seen = store.revision();
-        tokio::time::sleep(interval).await;
-        store.compact(seen);
-    }
-}
-
 /// Waits for the store to stop by itself.
 async fn wait_for_store_failure(raft: Option<&RaftStore>) -> String {
     match raft {
         Some(raft) => raft.failed().await,
         None => std::future::pending().await,
     }
-}
-
-/// Loads the encryption keys and their source. `None` for an in-memory store.
-async fn load_encryption(
-    config: &Config,
-    metrics: &ServerMetrics,
-) -> anyhow::Result<Option<(Arc<EncryptionKeys>, EncryptionSource)>> {
-    if config.storage == StorageBackend::Memory {
-        return Ok(None);
-    }
-    let settings = config.encryption.clone();
-    let registry = metrics.registry.clone();
-    let loading = tokio::task::spawn_blocking(move || {
-        let source = EncryptionSource::read(
-            settings.encryption_provider_config,
-            settings.encryption_provider_config_automatic_reload == Some(true),
-            settings.encryption_key_file.unwrap_or_default(),
-        )?;
-        let keys = EncryptionKeys::new(&source.config, &registry)?;
-        anyhow::Ok((keys, source))
-    });
-    loading.await.context("read the encryption configuration")?.map(Some)
-}
-
-/// Opens the store. Also returns the concrete Raft store, for its gRPC service, health checks and shutdown.
-async fn open_store(
-    config: &Config,
-    connect: ChannelFactory,
-    metrics: &ServerMetrics,
-    keys: Option<Arc<EncryptionKeys>>,
-) -> anyhow::Result<(Arc<dyn Store>, Option<Arc<RaftStore>>)> {
-    let StorageBackend::Raft {
-        data_dir,
-        this,
-        members,
-        join,
-        peers,
-        recover,
-        bootstrap_on_request,
-    } = &config.storage
-    else {
-        return Ok((Arc::new(MemoryStore::new(STAMP)), None));
-    };
-    let member = |m: &config::RaftMemberConfig| RaftMember {
-        name: m.name.clone(),
-        address: m.address.clone(),
-    };
-    let mut raft = RaftConfig::single(data_dir, member(this), connect, STAMP);
-    raft.node_id = this.id;
-    raft.founders = members.iter().map(|m| m.address.clone()).collect();
-    raft.peers = peers.clone();
-    let bootstrap_request = data_dir.join(BOOTSTRAP_REQUEST_FILE);
-    let is_bootstrap_requested = bootstrap_request.exists();
-    if join.is_some() || *bootstrap_on_request && !is_bootstrap_requested {
-        raft.peers.append(&mut raft.founders);
-        raft.peers.extend(join.clone());
-    }
-    raft.recover = recover.clone();
-    if let Some(keys) = keys {
-        raft.vault = keys;
-    }
-    raft.registry = metrics.registry.clone();
-    let store = RaftStore::start(raft).await.map_err(|error| match error.remedy() {
-        Some(remedy) => anyhow::anyhow!("{error}; {remedy}"),
-        None => error.into(),
-    })?;
-    if is_bootstrap_requested {
-        std::fs::remove_file(&bootstrap_request)
-            .with_context(|| format!("cannot remove {}", bootstrap_request.display()))?;
-    }
-    let store = Arc::new(store);
-    Ok((store.clone(), Some(store)))
-}
-
-/// Wraps the store to enforce the storage quota.
-fn with_quota(
-    config: &Config,
-    store: Arc<dyn Store>,
-    raft: Option<&Arc<RaftStore>>,
-) -> (Arc<dyn Store>, Option<Arc<QuotaStore>>) {
-    let Some(raft) = raft.cloned() else {
-        return (store, None);
-    };
-    let quota = config.quota.unwrap_or_else(storage_quota::default_quota);
-    let bounded = Arc::new(QuotaStore::new(store, Box::new(move || raft.bytes()), quota));
-    (bounded.clone(), Some(bounded))
 }
 
 /// Reads a text file, detecting its encoding.
@@ -487,120 +385,5 @@ fn invalid_content(path: &Path, what: String) -> ConfigError {
     ConfigError::Content {
         path: path.into(),
         what,
-    }
-}
-
-fn static_tokens(config: &Config) -> Result<StaticTokens, ConfigError> {
-    let Some(path) = &config.static_tokens else {
-        return Ok(StaticTokens::default());
-    };
-    StaticTokens::parse(&read(path)?).map_err(|error| invalid_content(path, error.to_string()))
-}
-
-fn console(config: &Config, chain: &TokenChain) -> Result<Option<Arc<Console>>, ConfigError> {
-    if !config.has_console {
-        return Ok(None);
-    }
-    let login = config.console_login.clone().map(|(client, scopes)| OidcLogin {
-        client,
-        scopes,
-        issuers: chain.issuers.clone(),
-    });
-    if let Some(login) = login
-        .as_ref()
-        .filter(|login| chain.issuers.load().urls_for_audience(&login.client).is_empty())
-    {
-        let why = format!(
-            "--console-client-id: {:?} is no audience of an OIDC issuer",
-            login.client
-        );
-        return Err(ConfigError::Usage(why));
-    }
-    // The signing key is the only secret that all API servers of a cluster share.
-    let secret = read(&config.signing_key)?;
-    Ok(Some(Arc::new(Console::new(secret.as_bytes(), login))))
-}
-
-fn token_chain(
-    config: &Config,
-    outgoing: &Egress,
-    accounts: Arc<ServiceAccountTokens>,
-    store: &Arc<dyn Store>,
-    shutdown: &Shutdown,
-) -> anyhow::Result<Arc<TokenChain>> {
-    let settings = &config.authentication;
-    let webhook = settings
-        .authentication_token_webhook_config_file
-        .as_deref()
-        .map(|path| {
-            let ttl = settings
-                .authentication_token_webhook_cache_ttl
-                .as_deref()
-                .unwrap_or("2m");
-            let ttl = parse_duration_flag("authentication-token-webhook-cache-ttl", ttl)?;
-            let version = settings
-                .authentication_token_webhook_version
-                .as_deref()
-                .unwrap_or("v1beta1");
-            if !matches!(version, "v1" | "v1beta1") {
-                let why = format!("--authentication-token-webhook-version: expected v1 or v1beta1, found {version:?}");
-                return Err(ConfigError::Usage(why));
-            }
-            Ok(TokenWebhook::new(KubeconfigClient::load(path, outgoing)?, version, ttl))
-        });
-    let bootstrap = settings.enable_bootstrap_token_auth == Some(true);
-    Ok(Arc::new(TokenChain {
-        static_tokens: static_tokens(config)?,
-        accounts,
-        bootstrap: bootstrap.then(|| BootstrapTokens::new(store.clone())),
-        issuers: authn::reload::start(settings.clone(), outgoing.clone(), shutdown.clone())?,
-        webhook: webhook.transpose()?,
-    }))
-}
-
-/// Removes the metrics of deleted CRDs until shutdown.
-async fn forget_removed_kinds(state: Arc<http::ServerState>, shutdown: Shutdown) {
-    let mut kinds = state.registry.catalog().subscribe();
-    let cleanup = async {
-        while kinds.changed().await.is_ok() {
-            // Lets requests for a removed kind finish, and handles a burst of changes at once.
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            state.metrics.forget_removed_kinds(&state.registry);
-        }
-    };
-    shutdown.run_until(cleanup).await;
-}
-
-/// Updates `apiserver_storage_objects` until shutdown.
-async fn count_objects(state: Arc<http::ServerState>, shutdown: Shutdown) {
-    let mut ticks = tokio::time::interval(OBJECT_COUNT_INTERVAL);
-    while shutdown.run_until(ticks.tick()).await.is_some() {
-        let store = state.registry.store();
-        state
-            .metrics
-            .revision
-            .set(i64::try_from(store.revision()).unwrap_or(i64::MAX));
-        for kind in state
-            .registry
-            .kinds()
-            .iter()
-            .filter(|kind| kind.is_storage_version() && !kind.is_review())
-        {
-            let query = store::ListQuery {
-                prefix: &kind.prefix,
-                start_after: None,
-                limit: 1,
-                at: store::ReadAt::Any,
-            };
-            if let Ok(list) = store.list(query).await {
-                let count = list.entries.len() + list.remaining;
-                let name = kind.group_resource().to_string();
-                state
-                    .metrics
-                    .objects
-                    .with_label_values(&[&name])
-                    .set(i64::try_from(count).unwrap_or(i64::MAX));
-            }
-        }
     }
 }

@@ -611,7 +611,7 @@ fn autoscaling_config(flags: &Flags, file: &HpaController) -> Result<Autoscaling
             .horizontal_pod_autoscaler_tolerance
             .or(file.horizontal_pod_autoscaler_tolerance)
             .unwrap_or(0.1),
-        youth: StartupPeriods {
+        startup: StartupPeriods {
             cpu_initialization_period: time(
                 flags.horizontal_pod_autoscaler_cpu_initialization_period,
                 file.horizontal_pod_autoscaler_cpu_initialization_period,
@@ -798,7 +798,7 @@ mod tests {
             (autoscaling.sync_period, autoscaling.tolerance),
             (Duration::from_secs(30), 0.3)
         );
-        assert_eq!(autoscaling.youth.cpu_initialization_period, Duration::from_secs(60));
+        assert_eq!(autoscaling.startup.cpu_initialization_period, Duration::from_secs(60));
         assert_eq!(config.concurrent_horizontal_pod_autoscaler_syncs, 2);
         assert!(config.leader_election.is_some());
         assert_eq!(config.terminated_pod_gc_threshold, 9);

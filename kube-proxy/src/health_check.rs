@@ -137,8 +137,8 @@ pub(crate) async fn serve(listener: TcpListener, handler: HealthHandler) {
         let handler = Arc::clone(&handler);
         daemon::spawn(async move {
             let service = service_fn(|request: hyper::Request<Incoming>| {
-                let handler = answer(request.uri().path());
-                async move { Ok::<_, Infallible>(handler) }
+                let response = handler(request.uri().path());
+                async move { Ok::<_, Infallible>(response) }
             });
             let mut http = hyper::server::conn::http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);

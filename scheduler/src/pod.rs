@@ -330,7 +330,7 @@ impl PendingPodInfo {
         let status = pod.status.as_ref();
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
         let gates = spec.scheduling_gates.iter().flatten();
-        let awaited = claim::resolved(pod).filter(|(_, claim)| *claim == PodClaimRef::Awaited);
+        let awaited = claim::resolved(pod).filter(|(_, claim)| *claim == PodClaimRef::Pending);
         let awaited = awaited.map(|(entry, _)| format!("resource claim {}, not created yet", entry.name));
         Self {
             spread: if has_topology {

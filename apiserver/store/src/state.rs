@@ -239,7 +239,7 @@ impl StoreState {
     }
 
     pub(super) fn index_topics(&mut self, prefix: &str, topic: WatchTopic<'_>) {
-        self.entries.index_topics(prefix, topic.of);
+        self.entries.index_topics(prefix, topic.topic_of);
     }
 
     /// Lists one topic; `None` if its kind is not indexed.

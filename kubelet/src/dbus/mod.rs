@@ -1,6 +1,6 @@
 //! A blocking connection to the D-Bus system bus, with one call at a time, and signals. Runs on its own thread.
 //!
-//! Hand-written for the few messages that systemd and logind need, since zbus would add nine crates.
+//! It has only the few messages that systemd and logind need. ARCHITECTURE.md has the cost of zbus.
 
 pub(crate) mod message;
 

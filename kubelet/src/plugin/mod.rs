@@ -133,8 +133,8 @@ where
         let (stream, _) = accepted?;
         let (respond, stop) = (respond.clone(), stop.clone());
         let service = service_fn(move |request| {
-            let respond = answer(request);
-            async { Ok::<_, Infallible>(respond.await) }
+            let response = respond(request);
+            async { Ok::<_, Infallible>(response.await) }
         });
         let (reader, writer) = stream.into_split();
         let stream = TokioIo::new(tokio::io::join(authority::rewritten(reader), writer));

@@ -56,7 +56,7 @@ pub(crate) enum SecurityContextError {
     },
     /// `runAsNonRoot` with an invalid UID, which the runtime might map to another one, even root.
     #[error(
-        "container has runAsNonRoot and {whose} an invalid user id ({user}). (Must be 1-({MAX_USER})): must be between 0 and {MAX_USER}, inclusive (pod: \"{pod}\", container: {container})"
+        "container has runAsNonRoot and {subject} an invalid user id ({user}). (Must be 1-({MAX_USER})): must be between 0 and {MAX_USER}, inclusive (pod: \"{pod}\", container: {container})"
     )]
     NoUser {
         /// `image has` or `runAsUser is`.

@@ -323,7 +323,7 @@ impl JwtSigner {
 ///
 /// # Errors
 ///
-/// [`JwtError::MalformedRecord`].
+/// [`JwtError::Malformed`].
 pub(crate) fn claims(token: &str) -> Result<Value, JwtError> {
     if token.len() > MAX_TOKEN {
         return Err(JwtError::Malformed);

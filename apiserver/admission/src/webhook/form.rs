@@ -168,7 +168,7 @@ impl RequestForm {
         }
     }
 
-    /// Converts a mutated object back to the pipeline's version, with type checks and defaults. `rule_attributes` is
+    /// Converts a mutated object back to the pipeline's version, with type checks and defaults. `requested` is
     /// the request's form.
     ///
     /// # Errors

@@ -71,7 +71,7 @@ impl<'a> Correlation<'a> {
     }
 }
 
-fn place(path: &str) -> String {
+fn display_path(path: &str) -> String {
     if path.is_empty() {
         "<nil>".to_owned()
     } else {
@@ -172,7 +172,7 @@ impl RuleRun {
             if rule.transition && old.is_none() && !rule.optional_old {
                 continue;
             }
-            let fault = |detail: String| FieldError::invalid(place(path), node.name.as_str(), detail);
+            let fault = |detail: String| FieldError::invalid(display_path(path), node.name.as_str(), detail);
             if self.remaining == 0 {
                 self.verdict.faults.push(fault(OUT_OF_BUDGET.into()));
                 return Err(StopEvaluation);
@@ -243,7 +243,7 @@ impl RuleRun {
         old: Option<&Value>,
     ) -> (FieldError, Option<StopEvaluation>) {
         let field_path = match (path, rule.field.as_str()) {
-            (path, "") => place(path),
+            (path, "") => display_path(path),
             ("", field) => field.to_owned(),
             (path, field) => format!("{path}.{field}"),
         };

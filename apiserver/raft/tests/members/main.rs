@@ -180,7 +180,7 @@ impl Simulation {
             OperatorAction::Recover(number, text) => self.machines[number - 1].flags.recover = Some(text),
             OperatorAction::Put(number, path, content) => self.machines[number - 1].disk.put(&path, content),
             OperatorAction::Begin => {
-                self.checker.lock().begun += 1;
+                self.checker.lock().restores_left += 1;
                 self.clocks_are_kept = true;
                 self.machines.iter_mut().for_each(|machine| machine.skew %= 300);
             }

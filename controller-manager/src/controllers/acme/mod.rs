@@ -96,7 +96,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             queue: again,
             events,
             shutdown,
-            ownership: entrances,
+            ownership_caches: entrances,
             is_tidy: AtomicBool::new(false),
             wanted: parking_lot::Mutex::default(),
             ownership: parking_lot::Mutex::default(),
@@ -145,7 +145,7 @@ struct AcmeController {
     queue: Queue<ObjectKey>,
     events: EventRecorder,
     shutdown: Shutdown,
-    ownership: OwnershipCaches,
+    ownership_caches: OwnershipCaches,
     /// Whether challenges left by a previous leader have been cleared.
     is_tidy: AtomicBool,
     /// The digest of the settings and the desired certificates as of the last resync.
@@ -342,9 +342,9 @@ impl AcmeController {
                 .await?;
             self.is_tidy.store(true, Ordering::Relaxed);
         }
-        let snapshot = OwnershipSnapshot::take(&self.ownership).await;
+        let snapshot = OwnershipSnapshot::take(&self.ownership_caches).await;
         let (mut wanted, refusals) =
-            desired::desired_certificates(&IngressObjects::from_caches(&self.ownership.routing));
+            desired::desired_certificates(&IngressObjects::from_caches(&self.ownership_caches.routing));
         self.reject_foreign_hosts(&snapshot, &mut wanted, refusals);
         let digest = self.settings_digest(&settings);
         let (then, before) = std::mem::replace(&mut *self.wanted.lock(), (Some(digest.clone()), wanted.clone()));
