@@ -143,8 +143,8 @@ fn claims(pod: &str, spec: &PodSpec) -> Box<[PodVolumeClaim]> {
 fn finished_at(containers: &[ContainerStatus]) -> Option<Timestamp> {
     let end =
         |container: &ContainerStatus| Some(container.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref()?.0);
-    let ends: Option<Vec<_>> = containers.iter().map(end).collect();
-    ends?.into_iter().max()
+    let finish_times: Option<Vec<_>> = containers.iter().map(end).collect();
+    finish_times?.into_iter().max()
 }
 
 fn without_metadata(message: &[u8]) -> Result<Box<[u8]>, &'static str> {

@@ -326,13 +326,13 @@ fn auth_unavailable() -> AccessDenial {
 }
 
 impl ExternalAuth {
-    pub(crate) fn new(terms: ExternalAuthSettings, seat: Option<AuthBackend>) -> Self {
+    pub(crate) fn new(terms: ExternalAuthSettings, backend: Option<AuthBackend>) -> Self {
         let target = terms.url_parts().2;
         let slash = if target.starts_with('/') { "" } else { "/" };
         Self {
             target: Template::parse(&format!("{slash}{target}")),
             terms,
-            seat,
+            seat: backend,
         }
     }
 

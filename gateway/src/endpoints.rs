@@ -157,7 +157,7 @@ impl ServiceEndpoints {
     }
 
     /// Up to `limit` distinct endpoints in round-robin order, with ejected ones last.
-    pub(crate) fn choose(&self, resting: &OutlierEjection, limit: usize) -> Vec<SocketAddr> {
+    pub(crate) fn choose(&self, ejection: &OutlierEjection, limit: usize) -> Vec<SocketAddr> {
         let count = self.all.len();
         if count == 0 {
             return Vec::new();
@@ -165,9 +165,9 @@ impl ServiceEndpoints {
         let first = self.next.fetch_add(1, Ordering::Relaxed) % count;
         let (later, now) = self.all.split_at(first);
         // Take extra endpoints, to make up for those that may be ejected.
-        let wanted = limit.saturating_add(resting.count.load(Ordering::Relaxed));
+        let wanted = limit.saturating_add(ejection.count.load(Ordering::Relaxed));
         let mut chosen: Vec<SocketAddr> = now.iter().chain(later).take(wanted).copied().collect();
-        resting.sort_ejected_last(&mut chosen);
+        ejection.sort_ejected_last(&mut chosen);
         chosen.truncate(limit);
         chosen
     }
@@ -386,21 +386,21 @@ mod tests {
             &NodeTopology::default(),
         )
         .unwrap();
-        let resting = OutlierEjection::default();
-        let (first, second) = (backend.choose(&resting, 3), backend.choose(&resting, 3));
+        let ejection = OutlierEjection::default();
+        let (first, second) = (backend.choose(&ejection, 3), backend.choose(&ejection, 3));
         assert_eq!((first[0], first[1]), (second[1], second[0]));
-        resting.record_connect_failure(first[0]);
-        assert!((0..4).all(|_| backend.choose(&resting, 3)[1] == first[0]));
-        assert!((0..4).all(|_| backend.choose(&resting, 1) == [first[1]]));
-        resting.record_response(first[0], false);
-        assert!((0..4).any(|_| backend.choose(&resting, 3)[0] == first[0]));
+        ejection.record_connect_failure(first[0]);
+        assert!((0..4).all(|_| backend.choose(&ejection, 3)[1] == first[0]));
+        assert!((0..4).all(|_| backend.choose(&ejection, 1) == [first[1]]));
+        ejection.record_response(first[0], false);
+        assert!((0..4).any(|_| backend.choose(&ejection, 3)[0] == first[0]));
         // A single error does not eject an endpoint, but consecutive errors do.
         for number in 1..=MAX_CONSECUTIVE_ERRORS {
-            let is_last = (0..4).all(|_| backend.choose(&resting, 3)[1] == first[0]);
+            let is_last = (0..4).all(|_| backend.choose(&ejection, 3)[1] == first[0]);
             assert!(!is_last, "after {} errors", number - 1);
-            resting.record_response(first[0], true);
+            ejection.record_response(first[0], true);
         }
-        assert!((0..4).all(|_| backend.choose(&resting, 3)[1] == first[0]));
+        assert!((0..4).all(|_| backend.choose(&ejection, 3)[1] == first[0]));
     }
 
     #[test]

@@ -101,7 +101,7 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
     let notifier = ChangeNotifier::default();
     let caches = GatewayCaches::start(&client, &config.host, &notifier, &served);
     let plan = Arc::new(ArcSwap::default());
-    let journal = config
+    let access_log = config
         .access_log
         .map(|format| AccessLog::start(format, std::io::stdout()));
     let settings = ProxySettings {
@@ -109,8 +109,8 @@ async fn serve_until(config: Config, admin: Option<TcpListener>, shutdown: Shutd
         https_port: config.ports[1],
         timeout: config.backend_timeout,
     };
-    let journal = journal.transpose().context("cannot start the access log")?;
-    let proxy = Arc::new(HttpProxy::new(settings, plan.clone(), metrics.clone(), journal));
+    let access_log = access_log.transpose().context("cannot start the access log")?;
+    let proxy = Arc::new(HttpProxy::new(settings, plan.clone(), metrics.clone(), access_log));
     let (plans, new_plans) = watch::channel(0);
     let (statuses, new_statuses) = watch::channel(Arc::default());
     let (leads, is_leading) = watch::channel(false);

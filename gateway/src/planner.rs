@@ -107,7 +107,7 @@ impl Planner {
         let pool = cluster.config_map(&ObjectKey::new(POOL_CONFIG_MAP.0, POOL_CONFIG_MAP.1));
         let has_pool = pool.is_some_and(|map| map.data.as_ref().is_some_and(|data| data.contains_key("services")));
         let sharing = ownership::compute_ownership(tracker, cluster, has_pool, self.ports);
-        let around = ClusterLookups {
+        let lookups = ClusterLookups {
             sharing: &sharing,
             service: &|key| cluster.service(key),
             secret: &|key| cluster.secret(key),
@@ -129,7 +129,7 @@ impl Planner {
             patterns,
             configs,
         };
-        let Translation { port_configs, statuses } = gateways::translate(cluster.objects(), &around, kept, read);
+        let Translation { port_configs, statuses } = gateways::translate(cluster.objects(), &lookups, kept, read);
         let answers = cluster.config_map(&ObjectKey::new(CHALLENGES_CONFIG_MAP.0, CHALLENGES_CONFIG_MAP.1));
         let mut plan = RoutingPlan {
             port_configs,

@@ -123,10 +123,10 @@ impl TlsConfigCache {
         demand: Option<&ClientCertValidation>,
         is_http: bool,
     ) -> Result<Arc<ServerConfig>, String> {
-        let ends = certificates.iter().filter_map(|one| one.cert.first());
+        let leaves = certificates.iter().filter_map(|one| one.cert.first());
         let roots = demand.iter().flat_map(|demand| &demand.authorities.0);
         let kind = format!("{is_http} {:?}", demand.map(|demand| demand.is_optional));
-        let parts = ends.chain(roots).map(AsRef::as_ref);
+        let parts = leaves.chain(roots).map(AsRef::as_ref);
         let name = fingerprint(std::iter::once(kind.as_bytes()).chain(parts));
         let mut cache = self.servers.lock();
         if let Some(cached) = cache.get(&name) {

@@ -228,9 +228,9 @@ async fn serve_dns(
     }
     let (synced, is_synced) = watch::channel(false);
     let waiting = caches.clone();
-    let ends = shutdown.clone();
+    let stop = shutdown.clone();
     daemon::tasks::spawn_critical("initial cache sync", async move {
-        if ends.run_until(waiting.synced()).await.is_some() {
+        if stop.run_until(waiting.synced()).await.is_some() {
             synced.send_replace(true);
             // Keep the sender alive for later readers.
             synced.closed().await;

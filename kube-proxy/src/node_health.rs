@@ -37,12 +37,12 @@ pub(crate) async fn run(
             !is_leaving,
         )
     });
-    let mut is_told = false;
+    let mut has_logged = false;
     while !shutdown.is_requested() {
         match TcpListener::bind(address).await {
             Ok(listener) => _ = shutdown.run_until(health_check::serve(listener, handler.clone())).await,
             Err(error) => {
-                if !std::mem::replace(&mut is_told, true) {
+                if !std::mem::replace(&mut has_logged, true) {
                     tracing::warn!(%address, %error, "cannot serve node health checks for load balancers; see healthzBindAddress");
                 }
                 shutdown.run_until(tokio::time::sleep(BIND_RETRY_INTERVAL)).await;

@@ -51,7 +51,7 @@ impl ApiServerClient {
         node: watch::Receiver<Arc<Node>>,
         volumes: watch::Sender<BTreeSet<String>>,
         recorder: EventRecorder,
-        remembered: Arc<ObjectCheckpoint>,
+        checkpoint: Arc<ObjectCheckpoint>,
         shutdown: &daemon::Shutdown,
     ) -> Arc<Self> {
         let certificate_changes = watch::Sender::default();
@@ -67,7 +67,7 @@ impl ApiServerClient {
             config_maps: ObjectCache::default(),
             secrets: ObjectCache::default(),
             classes: ObjectCache::default(),
-            checkpoint: remembered,
+            checkpoint,
             remembered_services: Mutex::default(),
         })
     }
@@ -316,12 +316,12 @@ impl ClusterApi for ApiServerClient {
 
     async fn report_volumes_in_use(&self, names: BTreeSet<String>) -> Result<(), ClusterApiError> {
         self.volumes.send_if_modified(|current| {
-            let is_news = *current != names;
+            let has_changed = *current != names;
             current.clone_from(&names);
-            is_news
+            has_changed
         });
         let mut node = self.node.clone();
-        let is_told = |node: &Arc<Node>| {
+        let is_reported = |node: &Arc<Node>| {
             let reported = node
                 .status
                 .iter()
@@ -329,7 +329,7 @@ impl ClusterApi for ApiServerClient {
             let reported: BTreeSet<&String> = reported.collect();
             names.iter().all(|name| reported.contains(name))
         };
-        let reported = tokio::time::timeout(STATUS_REPORT_TIMEOUT, node.wait_for(is_told)).await;
+        let reported = tokio::time::timeout(STATUS_REPORT_TIMEOUT, node.wait_for(is_reported)).await;
         match reported {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ClusterApiError::Failed(
@@ -457,9 +457,9 @@ impl ClusterApi for ApiServerClient {
             return;
         }
         // The checkpoint may hold objects that have not been requested since the restart.
-        let remembered = &self.checkpoint;
-        remembered.retain::<ConfigMap>(|key| config_maps.contains(key) || self.config_maps.contains(key));
-        remembered.retain::<Secret>(|key| secrets.contains(key) || self.secrets.contains(key));
+        let checkpoint = &self.checkpoint;
+        checkpoint.retain::<ConfigMap>(|key| config_maps.contains(key) || self.config_maps.contains(key));
+        checkpoint.retain::<Secret>(|key| secrets.contains(key) || self.secrets.contains(key));
         self.checkpoint_services(pods);
     }
 

@@ -91,8 +91,8 @@ impl ApiPodSource {
         tasks::spawn_critical("the node's volumes", looking_after);
         cache.synced().await;
         self.pods.mark_synced();
-        let is_there = |pod: &Pod| cache.get(&pod.key()).is_some_and(|synced| synced.uid() == pod.uid());
-        for pod in earlier.iter().filter(|pod| !is_there(pod)) {
+        let is_cached = |pod: &Pod| cache.get(&pod.key()).is_some_and(|cached| cached.uid() == pod.uid());
+        for pod in earlier.iter().filter(|pod| !is_cached(pod)) {
             self.pods.handle_deletion(pod);
         }
         self.checkpoint.retain::<Pod>(|key| cache.get(key).is_some());
@@ -103,7 +103,7 @@ impl ApiPodSource {
     }
 
     fn start_pod_informer(&self) -> Cache<Pod> {
-        let (pods, mirrors, remembered) = (self.pods.clone(), self.mirrors.clone(), self.checkpoint.clone());
+        let (pods, mirrors, checkpoint) = (self.pods.clone(), self.mirrors.clone(), self.checkpoint.clone());
         let params = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
         let statuses = self.statuses.clone();
         Informer::<Pod>::new(&self.client, &params)
@@ -114,8 +114,8 @@ impl ApiPodSource {
                 event => {
                     let pod = event.object();
                     match event {
-                        Event::Deleted(_) => remembered.remove::<Pod>(&pod.key()),
-                        _ => remembered.store(&pod.key(), Some(pod.as_ref())),
+                        Event::Deleted(_) => checkpoint.remove::<Pod>(&pod.key()),
+                        _ => checkpoint.store(&pod.key(), Some(pod.as_ref())),
                     }
                     handle_pod_event(&pods, event);
                 }
@@ -125,8 +125,8 @@ impl ApiPodSource {
 }
 
 /// Resumes the pods in the checkpoint.
-fn resume_from_checkpoint(remembered: &ObjectCheckpoint, pods: &Arc<PodManager>) -> Vec<Arc<Pod>> {
-    let earlier = remembered.all::<Pod>();
+fn resume_from_checkpoint(checkpoint: &ObjectCheckpoint, pods: &Arc<PodManager>) -> Vec<Arc<Pod>> {
+    let earlier = checkpoint.all::<Pod>();
     if !earlier.is_empty() {
         tracing::warn!(
             pods = earlier.len(),

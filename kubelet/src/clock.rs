@@ -61,13 +61,13 @@ mod tests {
     fn clock_jump_is_detected_once() {
         let (start, shown) = (Instant::now(), Timestamp::UNIX_EPOCH + SignedDuration::from_hours(10));
         let mut clock = ClockJumpDetector { last: (start, shown) };
-        let mut look = |after: u64, shows: i64| {
+        let mut has_jumped = |after: u64, shows: i64| {
             let shown = shown + SignedDuration::from_secs(shows);
             clock.detect_jump(start + Duration::from_secs(after), shown)
         };
-        assert!(!look(60, 60) && !look(3600, 3602));
-        assert!(look(3610, 12), "back by an hour");
-        assert!(!look(3620, 22));
-        assert!(look(3621, 7222), "forward");
+        assert!(!has_jumped(60, 60) && !has_jumped(3600, 3602));
+        assert!(has_jumped(3610, 12), "back by an hour");
+        assert!(!has_jumped(3620, 22));
+        assert!(has_jumped(3621, 7222), "forward");
     }
 }

@@ -102,7 +102,7 @@ pub(crate) async fn on_path<T: Send + 'static>(
             .acquire((NAMESPACE.try_with(String::clone).ok(), path.clone()))
             .await;
         on_own_thread(move || {
-            let _turn = permit;
+            let _permit = permit;
             work(&path)
         })
         .await

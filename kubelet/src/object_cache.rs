@@ -95,8 +95,8 @@ impl<K> ObjectCache<K> {
     /// Marks the entries that match `is_meant` as stale.
     pub(crate) fn invalidate(&self, is_meant: impl Fn(&ObjectKey) -> bool) {
         let mut state = self.0.lock();
-        let meant = state.answers.iter_mut().filter(|(key, _)| is_meant(key));
-        meant.for_each(|(_, entry)| entry.at = None);
+        let matching = state.answers.iter_mut().filter(|(key, _)| is_meant(key));
+        matching.for_each(|(_, entry)| entry.at = None);
     }
 
     /// Evicts entries that are neither fresh nor needed.

@@ -86,7 +86,7 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
 
     // Informers start before leader election so that a standby takes over with warm caches. They must not block, so
     // their channel is unbounded.
-    let (inputs, channels) = mpsc::unbounded_channel();
+    let (inputs, input_receiver) = mpsc::unbounded_channel();
     let sources = InformerCaches::start(&client, &inputs, &shutdown);
     let files = TlsFiles {
         certificate: config.serving.tls_cert_file.clone(),
@@ -114,7 +114,7 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
         debug_endpoint::serve(admin, questions, listener, shutdown.clone()),
     );
     let mut channels = InputChannels {
-        inputs: channels,
+        inputs: input_receiver,
         questions: question_receiver,
     };
     notify::ready(&shutdown);
@@ -160,12 +160,12 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
 /// When an extender's certificates are unusable, or metrics cannot be registered (a programming error).
 pub async fn schedule(client: &Client, config: &Config, shutdown: &Shutdown) -> anyhow::Result<()> {
     let metrics = Metrics::new(&daemon::metrics::registry(), &config.scheduler_names().join(","))?;
-    let (inputs, channels) = mpsc::unbounded_channel();
+    let (inputs, input_receiver) = mpsc::unbounded_channel();
     let sources = InformerCaches::start(client, &inputs, shutdown);
     let mut work = SchedulerLoop::start(client, config, inputs, &sources, metrics, shutdown)?;
     let (_questions, question_receiver) = mpsc::channel(DEBUG_QUERY_CAPACITY);
     let mut channels = InputChannels {
-        inputs: channels,
+        inputs: input_receiver,
         questions: question_receiver,
     };
     if shutdown.run_until(sources.synced()).await.is_some() {

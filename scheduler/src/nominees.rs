@@ -39,11 +39,11 @@ impl Nominator {
     /// The position of the pod's nominated node, while victims are still terminating there.
     pub(crate) fn node_awaiting_victims(&self, pod: &PodInfo, cluster: &ClusterCache) -> Option<usize> {
         let nominee = self.0.get(&pod.key)?;
-        let is_there = |(key, uid): &(ObjectKey, String)| cluster.pod(key).is_some_and(|victim| victim.uid() == uid);
+        let is_present = |(key, uid): &(ObjectKey, String)| cluster.pod(key).is_some_and(|victim| victim.uid() == uid);
         // Victims of another scheduler, or of this one before a restart.
         let leaves = |other: &Arc<PodInfo>| other.gives_way && other.is_terminating() && other.priority < pod.priority;
         let at = cluster.position(&nominee.node)?;
-        let is_awaited = nominee.victims.iter().any(is_there) || cluster.nodes()[at].pods.iter().any(leaves);
+        let is_awaited = nominee.victims.iter().any(is_present) || cluster.nodes()[at].pods.iter().any(leaves);
         is_awaited.then_some(at)
     }
 

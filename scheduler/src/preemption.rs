@@ -75,11 +75,11 @@ impl PdbCache {
         };
         let status = budget.status.as_ref();
         let allowed = status.and_then(|status| status.disruptions_allowed).unwrap_or(0);
-        let going = status.iter().flat_map(|status| status.disrupted_pods.iter().flatten());
+        let disrupted = status.iter().flat_map(|status| status.disrupted_pods.iter().flatten());
         let protected = CachedPdb {
             selector,
             allowed,
-            disrupted: going.map(|(pod, _)| pod.clone()).collect(),
+            disrupted: disrupted.map(|(pod, _)| pod.clone()).collect(),
         };
         let namespace = self.0.entry(budget.namespace().to_owned()).or_default();
         namespace.insert(budget.name().to_owned(), protected);
@@ -389,8 +389,8 @@ mod tests {
         assert_eq!(node_of(chosen(&mut all, &nodes, "4", &budgets)).as_deref(), Some("a"));
         all.place(pod("a1").priority(0).cpu("4").label("app", "db").info(), "a");
         assert_eq!(node_of(chosen(&mut all, &nodes, "4", &budgets)).as_deref(), Some("b"));
-        let going = [("a1".to_owned(), api::meta::Time(jiff::Timestamp::UNIX_EPOCH))];
-        budget.status.get_or_insert_default().disrupted_pods = Some(going.into());
+        let disrupted = [("a1".to_owned(), api::meta::Time(jiff::Timestamp::UNIX_EPOCH))];
+        budget.status.get_or_insert_default().disrupted_pods = Some(disrupted.into());
         budgets.put(&budget);
         assert_eq!(
             node_of(chosen(&mut all, &nodes, "4", &budgets)).as_deref(),

@@ -355,16 +355,16 @@ fn outdated_pods_to_delete(
         .max(1);
     let available = current.iter().filter(|(_, available)| *available).count();
     let mut capacity = unavailable_limit - (desired - i32::try_from(available).unwrap_or(desired));
-    let mut going = Vec::new();
+    let mut to_delete = Vec::new();
     for (pod, available) in current.iter().filter(|(pod, _)| !is_updated(pod, observed)) {
         if !available {
-            going.push((*pod).clone());
+            to_delete.push((*pod).clone());
         } else if capacity > 0 {
             capacity -= 1;
-            going.push((*pod).clone());
+            to_delete.push((*pod).clone());
         }
     }
-    going
+    to_delete
 }
 
 fn selector(set: &DaemonSet) -> Option<Selector> {

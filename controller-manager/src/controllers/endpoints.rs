@@ -195,12 +195,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         .on_event(move |event| handler_queue.add(event.object().key()));
     let admitted = AdmittedLabels::tracking(&mut setup.informers.endpoints);
     let deleted = Arc::new(Mutex::new(HashSet::new()));
-    let going = deleted.clone();
+    let handler_deleted = deleted.clone();
     setup.informers.services.on_event(move |event| {
         let key = event.object().key();
         match event {
-            Event::Deleted(_) => going.lock().insert(key),
-            _ => going.lock().remove(&key),
+            Event::Deleted(_) => handler_deleted.lock().insert(key),
+            _ => handler_deleted.lock().remove(&key),
         };
     });
     service_pods::register_handlers(&mut setup.informers, &queue);

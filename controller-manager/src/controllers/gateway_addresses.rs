@@ -379,8 +379,8 @@ impl GatewayState {
 }
 
 /// The keys of all Gateways, plus the key for all Ingresses.
-fn all_keys(entrances: &IngressCaches) -> Vec<ObjectKey> {
-    let gateways = entrances.gateways.list();
+fn all_keys(routing: &IngressCaches) -> Vec<ObjectKey> {
+    let gateways = routing.gateways.list();
     let gateways = gateways.iter().map(|gateway| gateway.key());
     gateways.chain([ObjectKey::new(INGRESS_SERVICE.0, "")]).collect()
 }
@@ -388,11 +388,11 @@ fn all_keys(entrances: &IngressCaches) -> Vec<ObjectKey> {
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("gateway-addresses");
     let client = setup.client.clone();
-    let entrances = setup.entrances.caches();
+    let routing = setup.entrances.caches();
     let [by_class, by_lease, by_pool] = [(); 3].map(|()| {
         let queue = queue.clone();
-        let entrances = entrances.clone();
-        move || all_keys(&entrances).into_iter().for_each(|key| queue.add(key))
+        let routing = routing.clone();
+        move || all_keys(&routing).into_iter().for_each(|key| queue.add(key))
     });
     let [by_ingress, by_ingress_class, by_tcp, by_udp] = [(); 4].map(|()| {
         let queue = queue.clone();
@@ -438,7 +438,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     })
     .start(&setup.shutdown);
     let own = GatewayState {
-        routing: entrances,
+        routing,
         leases,
         observations,
     };

@@ -262,11 +262,11 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         .on_event(move |event| handle_node_event(event, &beats, &handler_queue));
     let client = setup.client.clone();
     let events = setup.events("node-controller");
-    let telling = events.clone();
+    let recorder = events.clone();
     setup
         .informers
         .nodes
-        .on_event(move |event| record_node_event(event, &telling));
+        .on_event(move |event| record_node_event(event, &recorder));
     let grace = setup.config.node_monitor_grace_period;
     let pace = setup.config.eviction_pace;
     setup.run("node_lifecycle_controller", queue, 8, move |caches| {

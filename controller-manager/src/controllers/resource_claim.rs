@@ -573,9 +573,9 @@ mod tests {
         assert_eq!(change, Some(ResourceClaimChange::Status(Box::default())));
         // The scheduler may be about to allocate it.
         assert_eq!(plan_claim(&claim(json!([FINALIZER]), json!({})), user, None), None);
-        let mut going = claim(json!([FINALIZER]), json!({}));
-        going.metadata.deletion_timestamp = Some(crate::pods::testing::ago(1));
-        assert_eq!(plan_claim(&going, user, None), Some(ResourceClaimChange::Release));
+        let mut terminating = claim(json!([FINALIZER]), json!({}));
+        terminating.metadata.deletion_timestamp = Some(crate::pods::testing::ago(1));
+        assert_eq!(plan_claim(&terminating, user, None), Some(ResourceClaimChange::Release));
         assert_eq!(plan_claim(&claim(json!([]), json!({})), user, None), None);
         assert_eq!(
             plan_claim(&claim(json!([]), json!({})), user, Some(ConsumerState::Done)),

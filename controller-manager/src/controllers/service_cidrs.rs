@@ -237,8 +237,8 @@ mod tests {
     #[test]
     fn range_in_use_is_not_deleted() {
         let long_ago = json!({"metadata": {"deletionTimestamp": "2020-01-01T00:00:00Z"}});
-        let going = cidr("a", "10.0.0.0/24", long_ago);
-        let Some(ServiceCidrChange::Status(waiting)) = plan(&going, &[], &[address("10.0.0.5")], now()) else {
+        let terminating = cidr("a", "10.0.0.0/24", long_ago);
+        let Some(ServiceCidrChange::Status(waiting)) = plan(&terminating, &[], &[address("10.0.0.5")], now()) else {
             panic!("let go")
         };
         let condition = &waiting.to_value()["status"]["conditions"][0];
@@ -253,15 +253,15 @@ mod tests {
             (vec![other], vec![address("10.0.0.5")]),
             (vec![], vec![address("10.1.0.5")]),
         ] {
-            let Some(ServiceCidrChange::Update(free)) = plan(&going, &others, &addresses, now()) else {
+            let Some(ServiceCidrChange::Update(free)) = plan(&terminating, &others, &addresses, now()) else {
                 panic!("kept")
             };
             assert_eq!(free.metadata.finalizers, Some(vec![]));
         }
         let just_now = json!({"metadata": {"deletionTimestamp": now().to_string()}});
-        let going = cidr("a", "10.0.0.0/24", just_now);
+        let terminating = cidr("a", "10.0.0.0/24", just_now);
         assert_eq!(
-            plan(&going, &[], &[], now()),
+            plan(&terminating, &[], &[], now()),
             Some(ServiceCidrChange::Later(DELETION_GRACE_PERIOD))
         );
     }

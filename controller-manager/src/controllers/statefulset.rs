@@ -183,18 +183,18 @@ fn outdated_pods_to_delete(
     let first = start.saturating_add(partition(spec));
     let unavailable_limit = max_unavailable(spec);
     let mut missing = 0;
-    let mut going = Vec::new();
+    let mut to_delete = Vec::new();
     for (_, pod) in by_ordinal.range(first..).rev() {
         if missing == unavailable_limit {
             break;
         }
         let is_outdated = revision_of(pod) != observed.update && !pod.is_deleting();
         if is_outdated {
-            going.push((*pod).clone());
+            to_delete.push((*pod).clone());
         }
         missing += usize::from(is_outdated || !healthy(pod));
     }
-    going
+    to_delete
 }
 
 fn status(

@@ -198,11 +198,12 @@ mod tests {
         let metadata = |value| serde_json::from_value::<ObjectMeta>(value).unwrap();
         let new = metadata(json!({}));
         let kept = metadata(json!({"finalizers": ["x", PVC_FINALIZER]}));
-        let going = metadata(json!({"finalizers": ["x", PVC_FINALIZER], "deletionTimestamp": "2026-01-01T00:00:00Z"}));
+        let terminating =
+            metadata(json!({"finalizers": ["x", PVC_FINALIZER], "deletionTimestamp": "2026-01-01T00:00:00Z"}));
         assert_eq!(plan(&new, PVC_FINALIZER, false), Some(vec![PVC_FINALIZER.to_owned()]));
         assert_eq!(plan(&kept, PVC_FINALIZER, false), None);
-        assert_eq!(plan(&going, PVC_FINALIZER, true), None);
-        assert_eq!(plan(&going, PVC_FINALIZER, false), Some(vec!["x".to_owned()]));
+        assert_eq!(plan(&terminating, PVC_FINALIZER, true), None);
+        assert_eq!(plan(&terminating, PVC_FINALIZER, false), Some(vec!["x".to_owned()]));
     }
 
     #[test]

@@ -20,8 +20,8 @@ pub(crate) fn plan(job: &Job, now: Timestamp) -> Option<Duration> {
         .ttl_seconds_after_finished
         .and_then(|seconds| u64::try_from(seconds).ok())?;
     let conditions = job.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let ends = conditions.filter(|it| it.status == "True" && (it.type_ == "Complete" || it.type_ == "Failed"));
-    let end = ends
+    let finished = conditions.filter(|it| it.status == "True" && (it.type_ == "Complete" || it.type_ == "Failed"));
+    let end = finished
         .filter_map(|it| it.last_transition_time.as_ref())
         .map(|time| time.0)
         .min()?;

@@ -90,11 +90,11 @@ where
     S: AsyncStream + 'static,
     F: Future<Output = ProxyResponse>,
 {
-    let signs = lent.activity.clone();
+    let activity = lent.activity.clone();
     let own = lent.activity.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let busy = InFlightGuard::with(&request, &own);
-        respond(request).map(|respond| Ok::<_, Infallible>(respond.map(|body| GuardedBody::new(body, busy))))
+        respond(request).map(|response| Ok::<_, Infallible>(response.map(|body| GuardedBody::new(body, busy))))
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder
@@ -107,16 +107,16 @@ where
     let is_quiet = tokio::select! {
         biased;
         outcome = &mut connection => return Ok(outcome.map(|()| None)?),
-        is_quiet = closing.run_until(signs.wait_until_idle(pause)) => is_quiet.is_some(),
+        is_quiet = closing.run_until(activity.wait_until_idle(pause)) => is_quiet.is_some(),
     };
     if !is_quiet && let Ok(outcome) = timeout(CLOSE_GRACE_PERIOD, &mut connection).await {
         return Ok(outcome.map(|()| None)?);
     }
-    signs.is_kept.store(is_quiet, Relaxed);
+    activity.is_kept.store(is_quiet, Relaxed);
     Pin::new(&mut connection).graceful_shutdown();
     // Between requests, hyper's graceful shutdown completes immediately.
     let at_once = poll_fn(|cx| Poll::Ready(Pin::new(&mut connection).poll(cx))).await;
-    signs.is_kept.store(false, Relaxed);
+    activity.is_kept.store(false, Relaxed);
     let Poll::Ready(outcome) = at_once else {
         return Ok(connection.await.map(|()| None)?);
     };
@@ -165,10 +165,10 @@ impl ConnectionActivity {
 struct InFlightGuard(Arc<ConnectionActivity>);
 
 impl InFlightGuard {
-    fn with(request: &Request<Incoming>, signs: &Arc<ConnectionActivity>) -> Self {
-        signs.started.fetch_add(1, Relaxed);
-        signs.had_body.store(!request.body().is_end_stream(), Relaxed);
-        Self(signs.clone())
+    fn with(request: &Request<Incoming>, activity: &Arc<ConnectionActivity>) -> Self {
+        activity.started.fetch_add(1, Relaxed);
+        activity.had_body.store(!request.body().is_end_stream(), Relaxed);
+        Self(activity.clone())
     }
 }
 
@@ -323,7 +323,7 @@ mod tests {
             (1, 1, true, false, false),
             (1, 1, false, true, false),
         ] {
-            let signs = ConnectionActivity {
+            let activity = ConnectionActivity {
                 started: AtomicUsize::new(started),
                 ended: AtomicUsize::new(ended),
                 had_body: had_body.into(),
@@ -334,10 +334,10 @@ mod tests {
             let mut pause = Duration::ZERO;
             let is_quiet = tokio::select! {
                 biased;
-                () = signs.wait_until_idle(&mut pause) => true,
+                () = activity.wait_until_idle(&mut pause) => true,
                 () = sleep(IDLE_CHECK_INTERVALS.0) => false,
             };
-            assert_eq!(is_quiet, expected, "{signs:?}");
+            assert_eq!(is_quiet, expected, "{activity:?}");
         }
     }
 

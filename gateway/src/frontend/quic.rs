@@ -161,8 +161,8 @@ impl SocketContext {
         let mut is_leaving = false;
         let activity = StreamActivity::new();
         loop {
-            let asking = tokio::select! {
-                asking = connection.accept() => asking?,
+            let resolver = tokio::select! {
+                resolver = connection.accept() => resolver?,
                 () = activity.stalled_for(IDLE_TIMEOUT + SEND_TIMEOUT) => return Ok(()),
                 () = self.closing.cancelled(), if !is_leaving => {
                     // In-flight requests complete, and the client sends new ones on another connection.
@@ -171,12 +171,12 @@ impl SocketContext {
                     continue;
                 }
             };
-            let Some(asking) = asking else { return Ok(()) };
+            let Some(resolver) = resolver else { return Ok(()) };
             let proxy = self.proxy.clone();
             let connection_info = connection_info.clone();
             let activity = activity.clone();
             daemon::spawn(async move {
-                if let Err(error) = handle_request(&proxy, &connection_info, &activity, asking).await {
+                if let Err(error) = handle_request(&proxy, &connection_info, &activity, resolver).await {
                     tracing::debug!(%error, "HTTP/3 request failed");
                 }
             });
@@ -188,9 +188,9 @@ async fn handle_request(
     proxy: &HttpProxy,
     connection: &ConnectionInfo,
     activity: &StreamActivity,
-    asking: H3RequestResolver,
+    resolver: H3RequestResolver,
 ) -> anyhow::Result<()> {
-    let (request, stream) = tokio::time::timeout(IDLE_TIMEOUT, asking.resolve_request()).await??;
+    let (request, stream) = tokio::time::timeout(IDLE_TIMEOUT, resolver.resolve_request()).await??;
     let (mut client, receiving) = stream.split();
     let (mut parts, ()) = request.into_parts();
     // These have no meaning in HTTP/3, but would have one for backends.

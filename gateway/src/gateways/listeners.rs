@@ -97,7 +97,7 @@ impl ManagedGateway {
     pub(crate) fn new(
         gateway: &GatewayApiObject<GatewaySpec>,
         sets: &[ListenerSetObject],
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
         listener_counts: &NamespaceBudgets,
     ) -> Self {
         let key = gateway.key();
@@ -123,7 +123,7 @@ impl ManagedGateway {
         let mut attached = Vec::new();
         for (index, set) in sets.iter().enumerate() {
             let set_key = set.key();
-            let is_allowed = allowed.allows(&key.namespace, &set_key.namespace, around);
+            let is_allowed = allowed.allows(&key.namespace, &set_key.namespace, lookups);
             attached.push(AttachedListenerSet {
                 admitted: if is_allowed {
                     super::check_decoded(set).and_then(|()| admit(&set_key.namespace, &set.spec.listeners, Some(index)))
@@ -162,7 +162,7 @@ impl ManagedGateway {
     pub(crate) fn resolve_certificates(
         &mut self,
         objects: &GatewayApiObjects,
-        around: &ClusterLookups<'_>,
+        cluster_lookups: &ClusterLookups<'_>,
         kept: TranslationCaches<'_>,
         read: &mut CertificateCache,
         budgets: &NamespaceBudgets,
@@ -173,7 +173,7 @@ impl ManagedGateway {
                 if self.entries[index].spec.tls.is_none() {
                     continue;
                 }
-                let resolved = around.within_budget(&budget, |lookups| {
+                let resolved = cluster_lookups.within_budget(&budget, |lookups| {
                     self.resolve_tls(index, objects, lookups, kept, read);
                     Ok(())
                 });
@@ -188,7 +188,7 @@ impl ManagedGateway {
             }
         }
         self.admitted = self.admitted.and(isolation::contain_panic(|| {
-            self.resolve_client_certificate(objects, around, read)
+            self.resolve_client_certificate(objects, cluster_lookups, read)
         }));
     }
 
@@ -243,7 +243,7 @@ impl ManagedGateway {
         &mut self,
         number: usize,
         objects: &GatewayApiObjects,
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
         kept: TranslationCaches<'_>,
         read: &mut CertificateCache,
     ) {
@@ -256,7 +256,7 @@ impl ManagedGateway {
             namespace: &namespace,
         };
         let demand = match self.entries[number].spec.protocol.as_str() {
-            "HTTPS" => self.client_validation(self.entries[number].spec.port, objects, around),
+            "HTTPS" => self.client_validation(self.entries[number].spec.port, objects, lookups),
             _ => Ok(None),
         };
         let entry = &mut self.entries[number];
@@ -266,7 +266,7 @@ impl ManagedGateway {
         }
         let mut certificates = Vec::new();
         for reference in &tls.certificate_refs {
-            match resolve_certificate(reference, from, objects, around, read) {
+            match resolve_certificate(reference, from, objects, lookups, read) {
                 Ok(pair) => certificates.push(pair),
                 Err(lost) => entry.resolved = DesiredCondition::unsatisfied("ResolvedRefs", lost.reason, lost.message),
             }
@@ -308,7 +308,7 @@ impl ManagedGateway {
         &self,
         port: u16,
         objects: &GatewayApiObjects,
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
     ) -> Result<Option<ClientCertValidation>, (UnresolvedRef, Option<ClientCertValidation>)> {
         let tls = self.gateway.spec.tls.as_ref();
         let Some(frontend) = tls.and_then(|tls| tls.frontend.as_ref()) else {
@@ -329,7 +329,7 @@ impl ManagedGateway {
         let mut authorities = None::<CaBundle>;
         let mut wrong = None;
         for reference in &validation.ca_certificate_refs {
-            match resolve_ca_bundle(reference, from, objects, around) {
+            match resolve_ca_bundle(reference, from, objects, lookups) {
                 Ok(more) => authorities.get_or_insert_default().extend(more),
                 Err(lost) => wrong = Some(lost),
             }
@@ -348,7 +348,7 @@ impl ManagedGateway {
     fn resolve_client_certificate(
         &mut self,
         objects: &GatewayApiObjects,
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
         read: &mut CertificateCache,
     ) {
         let tls = self.gateway.spec.tls.as_ref();
@@ -358,7 +358,7 @@ impl ManagedGateway {
             kind: "Gateway",
             namespace: &self.key.namespace,
         };
-        match resolve_certificate(reference, from, objects, around, read) {
+        match resolve_certificate(reference, from, objects, lookups, read) {
             Ok(pair) => {
                 self.certificate = Some(pair);
                 self.resolved = Some(DesiredCondition::satisfied("ResolvedRefs", "ResolvedRefs"));
@@ -374,7 +374,7 @@ impl ManagedGateway {
     }
 
     /// The listeners of rejected objects that name a host, each with a local socket that it would have used.
-    pub(crate) fn rejected_listeners(&self, around: &ClusterLookups<'_>) -> Vec<(SocketKey, PlanListener)> {
+    pub(crate) fn rejected_listeners(&self, lookups: &ClusterLookups<'_>) -> Vec<(SocketKey, PlanListener)> {
         let own = self
             .admitted
             .is_err()
@@ -385,7 +385,7 @@ impl ManagedGateway {
             .into_iter()
             .chain(sets.map(|set| (&set.key, &set.object.spec.listeners)))
         {
-            let exposure = (around.exposure)(&self.key);
+            let exposure = (lookups.exposure)(&self.key);
             let (advertised, additional) = exposure.access_paths(false);
             let no_routes = Arc::new(BlockedRoutes::default());
             for path in additional.into_iter().chain([advertised]) {
@@ -398,7 +398,7 @@ impl ManagedGateway {
                         is_guarded: false,
                         namespace: owner.namespace.clone(),
                         gateway_namespace: self.key.namespace.clone(),
-                        owners: around.sharing.owners.clone(),
+                        owners: lookups.sharing.owners.clone(),
                         is_shared: matches!(path, AccessPath::Nodes(_)),
                     };
                     Some((path.local_socket(SocketKey::tcp(spec.port))?, listener))
@@ -409,20 +409,20 @@ impl ManagedGateway {
     }
 
     /// Adds its listeners to the ports and computes its statuses.
-    pub(crate) fn finish(mut self, translation: &mut Translation, around: &ClusterLookups<'_>) {
-        let exposure = (around.exposure)(&self.key);
+    pub(crate) fn finish(mut self, translation: &mut Translation, lookups: &ClusterLookups<'_>) {
+        let exposure = (lookups.exposure)(&self.key);
         let refused = self.rejection();
         let entries = std::mem::take(&mut self.entries).into_iter();
         let entries: Vec<(PlanListener, ListenerState)> = entries
             .map(|mut entry| {
                 let namespace = self.namespace_of(entry.set);
                 if matches!(exposure, GatewayExposure::Nodes(..)) {
-                    entry.excluded = around
+                    entry.excluded = lookups
                         .sharing
                         .exclusion_reason(&entry.spec, namespace, &self.key.namespace);
                 }
                 (
-                    entry.plan_listener(&self.key, namespace, refused.is_some(), around),
+                    entry.plan_listener(&self.key, namespace, refused.is_some(), lookups),
                     entry,
                 )
             })
@@ -707,7 +707,7 @@ impl ListenerState {
         gateway: &ObjectKey,
         namespace: &str,
         is_refused: bool,
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
     ) -> PlanListener {
         let is_good = self.accepted.status == "True" && !is_refused;
         PlanListener {
@@ -722,7 +722,7 @@ impl ListenerState {
             is_guarded: self.is_guarded,
             namespace: namespace.to_owned(),
             gateway_namespace: gateway.namespace.clone(),
-            owners: around.sharing.owners.clone(),
+            owners: lookups.sharing.owners.clone(),
             is_shared: false,
         }
     }
@@ -802,7 +802,7 @@ fn resolve_certificate(
     reference: &Reference,
     from: ReferenceSource<'_>,
     objects: &GatewayApiObjects,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
     read: &mut CertificateCache,
 ) -> Result<Arc<CertifiedKey>, UnresolvedRef> {
     let lost = |reason, message| UnresolvedRef { reason, message };
@@ -811,7 +811,7 @@ fn resolve_certificate(
         return Err(lost("InvalidCertificateRef", message));
     }
     let key = check_reference_grant(reference, "Secret", from, objects)?;
-    let pair = read.get(&key, (around.secret)(&key));
+    let pair = read.get(&key, (lookups.secret)(&key));
     pair.map_err(|error| lost("InvalidCertificateRef", format!("Secret {key}: {error}")))
 }
 
@@ -820,7 +820,7 @@ fn resolve_ca_bundle(
     reference: &Reference,
     from: ReferenceSource<'_>,
     objects: &GatewayApiObjects,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
 ) -> Result<CaBundle, UnresolvedRef> {
     if !reference.is_kind("", "ConfigMap", ("", "ConfigMap")) {
         return Err(UnresolvedRef {
@@ -832,7 +832,7 @@ fn resolve_ca_bundle(
         });
     }
     let key = check_reference_grant(reference, "ConfigMap", from, objects)?;
-    super::policies::read_ca_bundle(&key, around).map_err(|message| UnresolvedRef {
+    super::policies::read_ca_bundle(&key, lookups).map_err(|message| UnresolvedRef {
         reason: "InvalidCACertificateRef",
         message,
     })

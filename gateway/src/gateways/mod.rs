@@ -140,7 +140,7 @@ fn check_decoded<S>(object: &GatewayApiObject<S>) -> Result<(), Rejection> {
 
 pub fn translate(
     mut objects: GatewayApiObjects,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
     kept: TranslationCaches<'_>,
     read: &mut CertificateCache,
 ) -> Translation {
@@ -185,19 +185,19 @@ pub fn translate(
     let mut fronts = Vec::new();
     for gateway in ours {
         let sets = sets.get(&gateway.key()).map_or(&[][..], Vec::as_slice);
-        let mut front = ManagedGateway::new(gateway, sets, around, &listener_counts);
-        front.resolve_certificates(&objects, around, kept, read, &budgets);
+        let mut front = ManagedGateway::new(gateway, sets, lookups, &listener_counts);
+        front.resolve_certificates(&objects, lookups, kept, read, &budgets);
         fronts.push(front);
     }
-    let policies = policies::BackendTlsPolicies::evaluate(&objects, around, &budgets);
+    let policies = policies::BackendTlsPolicies::evaluate(&objects, lookups, &budgets);
     let mut used = policies::GatewaysByService::default();
-    let statuses = routes::attach(&objects, around, kept, &policies, &mut used, &mut fronts, &budgets);
+    let statuses = routes::attach(&objects, lookups, kept, &policies, &mut used, &mut fronts, &budgets);
     translation.statuses.extend(statuses);
     translation.statuses.extend(policies.statuses(&used));
     let mut rejected = Vec::new();
     for front in fronts {
-        rejected.extend(front.rejected_listeners(around));
-        front.finish(&mut translation, around);
+        rejected.extend(front.rejected_listeners(lookups));
+        front.finish(&mut translation, lookups);
     }
     let is_open = |listener: &PlanListener| !matches!(listener.serves, ListenerHandler::Nothing);
     translation
@@ -210,7 +210,7 @@ pub fn translate(
             .sort_by_key(|listener| std::cmp::Reverse(listener.hosts.specificity()));
     }
     for (socket, listener) in rejected {
-        translation.add_rejected_listener(socket, listener, around.sharing);
+        translation.add_rejected_listener(socket, listener, lookups.sharing);
     }
     translation
 }

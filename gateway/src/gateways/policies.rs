@@ -34,8 +34,8 @@ pub(crate) struct BackendTlsPolicies {
 pub(crate) type GatewaysByService = HashMap<ObjectKey, BTreeSet<ObjectKey>>;
 
 /// The CA certificates in a ConfigMap's `ca.crt`.
-pub(crate) fn read_ca_bundle(key: &ObjectKey, around: &ClusterLookups<'_>) -> Result<CaBundle, String> {
-    let map = (around.config_map)(key).ok_or_else(|| format!("ConfigMap {key} not found"))?;
+pub(crate) fn read_ca_bundle(key: &ObjectKey, lookups: &ClusterLookups<'_>) -> Result<CaBundle, String> {
+    let map = (lookups.config_map)(key).ok_or_else(|| format!("ConfigMap {key} not found"))?;
     let text = map.data.as_ref().and_then(|data| data.get("ca.crt"));
     let text = text.ok_or_else(|| format!("ConfigMap {key} has no key ca.crt"))?;
     CaBundle::parse(text.as_bytes()).map_err(|error| format!("ConfigMap {key}: ca.crt: {error}"))
@@ -44,7 +44,7 @@ pub(crate) fn read_ca_bundle(key: &ObjectKey, around: &ClusterLookups<'_>) -> Re
 fn evaluate_validation(
     validation: &BackendValidation,
     namespace: &str,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
 ) -> (Option<BackendVerification>, Vec<DesiredCondition>) {
     let wrong = |accepted: &'static str, resolved: &'static str, message: String| {
         let accepted = DesiredCondition::unsatisfied("Accepted", accepted, message.clone());
@@ -81,7 +81,7 @@ fn evaluate_validation(
             );
             return wrong("NoValidCACertificate", "InvalidKind", message);
         }
-        match read_ca_bundle(&ObjectKey::new(namespace, reference.name.clone()), around) {
+        match read_ca_bundle(&ObjectKey::new(namespace, reference.name.clone()), lookups) {
             Ok(more) => own.get_or_insert_default().extend(more),
             Err(error) => return wrong("NoValidCACertificate", "InvalidCACertificateRef", error),
         }
@@ -110,7 +110,7 @@ impl BackendTlsPolicies {
     /// Evaluates the policies. If two target the same Service, the older one wins.
     pub(crate) fn evaluate(
         objects: &GatewayApiObjects,
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
         budgets: &NamespaceBudgets,
     ) -> Self {
         let mut sorted: Vec<GatewayApiObject<BackendTlsPolicySpec>> = objects.policies.clone();
@@ -130,7 +130,7 @@ impl BackendTlsPolicies {
                 })
                 .collect();
             let budget = budgets.for_object(&key.namespace);
-            let evaluated = around.within_budget(&budget, |lookups| {
+            let evaluated = lookups.within_budget(&budget, |lookups| {
                 super::check_decoded(&policy)?;
                 Ok(evaluate_validation(&policy.spec.validation, &key.namespace, lookups))
             });

@@ -232,7 +232,7 @@ fn translate_stream_route(
 /// Attaches routes to listeners and returns each route's status.
 pub(crate) fn attach(
     objects: &GatewayApiObjects,
-    around: &ClusterLookups<'_>,
+    cluster_lookups: &ClusterLookups<'_>,
     kept: TranslationCaches<'_>,
     policies: &BackendTlsPolicies,
     used: &mut GatewaysByService,
@@ -290,15 +290,15 @@ pub(crate) fn attach(
             parents.push(Parent {
                 reference: parent,
                 gateway: number,
-                listeners: select_listeners(&attacher.fronts[number], set, parent, route, &key, around),
+                listeners: select_listeners(&attacher.fronts[number], set, parent, route, &key, cluster_lookups),
             });
         }
         let budget = budgets.for_object(&key.namespace);
-        let attached = around.within_budget(&budget, |lookups| {
+        let attached = cluster_lookups.within_budget(&budget, |lookups| {
             attacher.attach(route, &key, position, &parents, lookups, &budget)
         });
         let conditions = attached.unwrap_or_else(|rejection| {
-            attacher.block(route, &key, position, &parents, &around.sharing.owners);
+            attacher.block(route, &key, position, &parents, &cluster_lookups.sharing.owners);
             let rejected = match route.decode_error() {
                 Some(fault) => DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", fault),
                 None => DesiredCondition::rejected(rejection, "rules, hostnames and regular expressions"),
@@ -455,7 +455,7 @@ fn select_listeners(
     parent: &Reference,
     route: &AnyRoute,
     key: &ObjectKey,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
 ) -> Result<Vec<usize>, DesiredCondition> {
     let section = parent.section_name.as_deref().filter(|name| !name.is_empty());
     let mut selected: Vec<usize> = front.listeners_of(set).collect();
@@ -472,7 +472,10 @@ fn select_listeners(
     }
     selected.retain(|index| {
         let entry = &front.entries[*index];
-        entry.kinds.contains(&route.kind()) && entry.namespaces.allows(front.namespace_of(set), &key.namespace, around)
+        entry.kinds.contains(&route.kind())
+            && entry
+                .namespaces
+                .allows(front.namespace_of(set), &key.namespace, lookups)
     });
     if selected.is_empty() {
         let message = format!("no listener allows a {} from namespace {}", route.kind(), key.namespace);
@@ -493,13 +496,13 @@ fn attach_to_listeners(
     key: &ObjectKey,
     does: &TranslatedRoute,
     is_bad: bool,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
 ) -> DesiredCondition {
     let hosts = route.hosts();
-    let mut is_there = false;
+    let mut is_attached = false;
     let mut older = None;
     let mut forbidden = None;
-    let owners = &around.sharing.owners;
+    let owners = &lookups.sharing.owners;
     for index in listeners {
         let entry = &mut front.entries[*index];
         let mut common = Vec::new();
@@ -528,7 +531,7 @@ fn attach_to_listeners(
             ));
             continue;
         }
-        is_there = true;
+        is_attached = true;
         if is_bad {
             // Only rules that return 503 are left.
             if let TranslatedRoute::Rules(rules) = does {
@@ -556,7 +559,7 @@ fn attach_to_listeners(
             }
         }
     }
-    match (is_there, older) {
+    match (is_attached, older) {
         (true, _) => DesiredCondition::satisfied("Accepted", "Accepted"),
         (false, Some(older)) => DesiredCondition::unsatisfied("Accepted", "Conflicted", older),
         (false, None) => match forbidden {

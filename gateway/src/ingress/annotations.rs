@@ -423,7 +423,7 @@ fn build_external_auth(
     let uri: Uri = format!("{scheme}://{authority}").parse().unwrap_or_default();
     let is_safe = uri.scheme_str() == Some("https");
     let port = uri.port_u16().unwrap_or(if is_safe { 443 } else { 80 });
-    let seat = uri.host().and_then(|host| {
+    let backend = uri.host().and_then(|host| {
         let host = host.trim_matches(['[', ']']);
         let service = match host.trim_end_matches('.') {
             name if !name.contains(['.', ':']) => Some(ObjectKey::new(ingress.namespace.clone(), name)),
@@ -461,5 +461,5 @@ fn build_external_auth(
             found: Mutex::default(),
         })
     });
-    ExternalAuth::new(external.clone(), seat)
+    ExternalAuth::new(external.clone(), backend)
 }

@@ -170,7 +170,7 @@ impl FakeCluster {
 
     /// Translates the Gateway API objects.
     pub fn translate(&self) -> Translation {
-        let around = ClusterLookups {
+        let lookups = ClusterLookups {
             sharing: &self.sharing(),
             service: &|key| self.services.get(key).cloned(),
             secret: &|key| self.secrets.get(key).cloned(),
@@ -197,7 +197,7 @@ impl FakeCluster {
             configs: &self.kept.1,
             patterns: &self.patterns,
         };
-        translate(self.objects.clone(), &around, kept, &mut Certificates::default())
+        translate(self.objects.clone(), &lookups, kept, &mut Certificates::default())
     }
 
     /// The computed status of an object.

@@ -153,6 +153,6 @@ spec: {{parentRefs: [{{name: front}}], rules: [{{backendRefs: [{{name: pages, po
     // One of two CAs is missing, which must not admit anyone.
     let response = request_over_tls(port.number(), "a.test", &pair.cert, &get("a.test", "/", ""));
     assert_eq!(response.unwrap_or_default(), "");
-    let nobody = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, port.number()));
-    assert!(nobody.is_ok(), "there is no HTTP/3 for it");
+    let probe_socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, port.number()));
+    assert!(probe_socket.is_ok(), "there is no HTTP/3 for it");
 }

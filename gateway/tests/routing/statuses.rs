@@ -75,9 +75,9 @@ fn rejected_route_has_the_reason_in_its_status() {
             "{spec}"
         );
     }
-    let stranger =
+    let foreign_route =
         route("{parentRefs: [{name: front, namespace: shop}]}").replace("{name: a}", "{name: a, namespace: other}");
-    let conditions = FakeCluster::from_yaml(&stranger).condition_summary("httproutes", "other/a");
+    let conditions = FakeCluster::from_yaml(&foreign_route).condition_summary("httproutes", "other/a");
     assert_eq!(conditions, ["Accepted=False/NotAllowedByListeners", good]);
 }
 

@@ -98,9 +98,9 @@ fn waiting_ingress_does_not_get_a_held_host() {
         world.has_pool = has_pool;
         let (table, events) = world.table();
         let mut all = events.iter();
-        let is_told = all.any(|event| event.reason == "HostTaken" && event.message.contains("held for it until"));
+        let is_reported = all.any(|event| event.reason == "HostTaken" && event.message.contains("held for it until"));
         assert_eq!(
-            (table.has_host("shop.test"), is_told),
+            (table.has_host("shop.test"), is_reported),
             (!is_held, is_held),
             "{namespace}: {line}"
         );

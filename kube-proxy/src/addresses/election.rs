@@ -52,13 +52,13 @@ pub(crate) struct ElectionDecision {
 type Heartbeats = BTreeMap<String, (Option<String>, u32)>;
 
 /// Records one more check of these holders and forgets all others.
-fn count_misses(signs: &mut Heartbeats, holders: &BTreeSet<&String>, leases: &LeaseSnapshot) {
-    signs.retain(|node, _| holders.contains(node));
+fn count_misses(heartbeats: &mut Heartbeats, holders: &BTreeSet<&String>, leases: &LeaseSnapshot) {
+    heartbeats.retain(|node, _| holders.contains(node));
     for holder in holders {
         let sign = leases.heartbeats.get(*holder);
-        match signs.get_mut(*holder) {
+        match heartbeats.get_mut(*holder) {
             Some((seen, missed)) if seen.as_ref() == sign => *missed += 1,
-            _ => _ = signs.insert((*holder).clone(), (sign.cloned(), 0)),
+            _ => _ = heartbeats.insert((*holder).clone(), (sign.cloned(), 0)),
         }
     }
 }
@@ -107,7 +107,7 @@ impl VipElection {
             .filter(|(address, holder)| is_next(*address, holder));
         let mut ahead: BTreeSet<&String> = ahead.map(|(_, holder)| holder).collect();
         count_misses(&mut self.ahead, &ahead, leases);
-        ahead.retain(|holder| self.ahead.get(*holder).is_some_and(|(_, looks)| *looks >= 2));
+        ahead.retain(|holder| self.ahead.get(*holder).is_some_and(|(_, misses)| *misses >= 2));
         ahead
     }
 
@@ -378,8 +378,8 @@ pub(super) mod tests {
         assert_eq!(cluster.beat("abc", &candidates), Some(first.as_str()));
         // Its last heartbeat, which only the checks between two ticks see.
         cluster.beat(&first, &candidates);
-        let looks = [(); 3].map(|()| [&next, &last].map(|node| suspects(&mut cluster, node)));
-        assert_eq!(looks, [0, 0, 1].map(|count| [(count, true), (0, false)]));
+        let rounds = [(); 3].map(|()| [&next, &last].map(|node| suspects(&mut cluster, node)));
+        assert_eq!(rounds, [0, 0, 1].map(|count| [(count, true), (0, false)]));
         cluster.contests.get_mut(&next).unwrap().mark_dead(&first);
         assert_eq!(cluster.beat(&next, &candidates), Some(next.as_str()));
     }

@@ -437,14 +437,14 @@ impl VipAnnouncer {
                     .event(&**service, EventType::Warning, "AddressConflict", message);
             }
         }
-        let is_news = self.rival.record_failure(&error);
-        if is_news {
+        let is_new = self.rival.record_failure(&error);
+        if is_new {
             tracing::warn!(
                 error,
                 "a host outside the cluster is using a virtual IP of the cluster: remove it from that host, or from the cluster's settings"
             );
         }
-        is_news
+        is_new
     }
 
     /// Handles another host's claim to addresses held here: keeps only those whose Lease names this node.

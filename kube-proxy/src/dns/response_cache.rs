@@ -50,12 +50,12 @@ impl DnsResponseCache {
 
     /// Caches a response if it has a non-zero TTL.
     pub(super) fn put(&self, question: &[u8], transport: DnsTransport, answer: &[u8], now: Instant) {
-        let Some((lives, ttl)) = parse_ttls(answer).filter(|(_, ttl)| !ttl.is_zero()) else {
+        let Some((ttl_offsets, ttl)) = parse_ttls(answer).filter(|(_, ttl)| !ttl.is_zero()) else {
             return;
         };
         let kept = CachedDnsResponse {
             packet: answer.to_vec(),
-            ttl_offsets: lives,
+            ttl_offsets,
             since: now,
             until: now + ttl.min(MAX_TTL),
         };

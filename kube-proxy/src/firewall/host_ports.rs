@@ -177,11 +177,11 @@ async fn invoke_plugin(calls: &[PortmapInvocation]) -> Result<usize, String> {
 }
 
 /// The invocation that recreates a pod's rules; `None` for pods without host ports or on other networks.
-fn invocation_from_cache(remembered: &Value, backend: PortmapBackend) -> Option<PortmapInvocation> {
+fn invocation_from_cache(cached: &Value, backend: PortmapBackend) -> Option<PortmapInvocation> {
     let text = |value: &Value| value.as_str().map(str::to_owned);
-    let ports = &remembered["capabilityArgs"]["portMappings"];
-    let result = &remembered["result"];
-    if remembered["networkName"] != cni::NETWORK_NAME || ports.as_array().is_none_or(Vec::is_empty) {
+    let ports = &cached["capabilityArgs"]["portMappings"];
+    let result = &cached["result"];
+    if cached["networkName"] != cni::NETWORK_NAME || ports.as_array().is_none_or(Vec::is_empty) {
         return None;
     }
     let interfaces = result["interfaces"].as_array()?;
@@ -192,8 +192,8 @@ fn invocation_from_cache(remembered: &Value, backend: PortmapBackend) -> Option<
     configuration["runtimeConfig"] = json!({ "portMappings": ports });
     configuration["prevResult"] = result.clone();
     Some(PortmapInvocation {
-        container: text(&remembered["containerId"])?,
-        device: text(&remembered["ifName"])?,
+        container: text(&cached["containerId"])?,
+        device: text(&cached["ifName"])?,
         sandbox: interfaces.iter().find_map(sandbox)?.into(),
         peer: text(&interfaces.iter().find(|interface| sandbox(interface).is_none())?["name"])?,
         configuration,

@@ -448,9 +448,9 @@ impl NetlinkClient {
     }
 
     /// Reconciles the tunnel's neighbour entries (inner address to MAC) and FDB entries (MAC to node).
-    async fn apply_neighbours(&self, device: u32, ends: &[VxlanEndpoint]) -> Result<(), NetworkError> {
+    async fn apply_neighbours(&self, device: u32, endpoints: &[VxlanEndpoint]) -> Result<(), NetworkError> {
         let mut result = Ok(());
-        for end in ends {
+        for end in endpoints {
             let neighbours = self.handle.neighbours();
             let inner = neighbours
                 .add(device, end.inner)
@@ -463,7 +463,7 @@ impl NetlinkClient {
             let outer = outer.flags(NeighbourFlags::Own).replace().execute().await;
             result = result.and(outer.map_err(netlink_error(format!("cannot add the tunnel to {}", end.node))));
         }
-        let wanted_macs: HashSet<Vec<u8>> = ends.iter().map(|end| end.mac().to_vec()).collect();
+        let wanted_macs: HashSet<Vec<u8>> = endpoints.iter().map(|end| end.mac().to_vec()).collect();
         for family in [AddressFamily::Inet, AddressFamily::Inet6, AddressFamily::Bridge] {
             let list = self.handle.neighbours().get().set_address_family(family).execute();
             let found: Vec<NeighbourMessage> = list

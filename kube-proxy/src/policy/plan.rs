@@ -46,14 +46,14 @@ pub fn plan_policies(
     policies: &[Arc<NetworkPolicy>],
     pods: &[Arc<PolicyPod>],
     namespaces: &[Arc<Namespace>],
-    around: &NodeTopology,
+    topology: &NodeTopology,
 ) -> PolicySet {
     if policies.is_empty() {
         return PolicySet::default();
     }
-    let index = ClusterIndex::new(pods, namespaces, around);
+    let index = ClusterIndex::new(pods, namespaces, topology);
     let mut set = PolicySet {
-        networks: around.networks.clone(),
+        networks: topology.networks.clone(),
         local_pods: index
             .local_pods
             .values()

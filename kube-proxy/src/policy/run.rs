@@ -79,7 +79,7 @@ pub async fn run(
         }
         // Only from here on, because the wait above lasts as long as an API outage.
         let attempt = plan_log.attempt();
-        let around = node_topology(&config, &nodes.list());
+        let topology = node_topology(&config, &nodes.list());
         // Until the plan is computed, it may depend on any pod.
         *reach.lock() = PeerScope::All;
         let wanted = match &selected {
@@ -87,7 +87,7 @@ pub async fn run(
                 let policies = policies.list();
                 let pods = pods.list();
                 let namespaces = namespaces.list();
-                crate::plan_in_background(move || plan_policies(&policies, &pods, &namespaces, &around)).await
+                crate::plan_in_background(move || plan_policies(&policies, &pods, &namespaces, &topology)).await
             }
             None => PolicySet::default(),
         };
@@ -147,7 +147,7 @@ pub async fn run(
 }
 
 fn node_topology(config: &Config, nodes: &[Arc<Node>]) -> NodeTopology {
-    let mut around = NodeTopology {
+    let mut topology = NodeTopology {
         node: config.node_name.clone(),
         ..NodeTopology::default()
     };
@@ -158,12 +158,12 @@ fn node_topology(config: &Config, nodes: &[Arc<Node>]) -> NodeTopology {
             addresses, pod_cidrs, ..
         } = node_network_info(node);
         if node.name() == config.node_name {
-            around.networks = pod_cidrs.iter().map(IpNet::trunc).collect();
+            topology.networks = pod_cidrs.iter().map(IpNet::trunc).collect();
         }
         let tunnels = pod_cidrs.iter().filter(|_| has_own_network).map(IpNet::network);
-        around.tunnels.extend(tunnels.map(|inner| (inner, addresses.clone())));
+        topology.tunnels.extend(tunnels.map(|inner| (inner, addresses.clone())));
     }
-    around
+    topology
 }
 
 /// An informer that notifies `changed` on additions, deletions and the updates for which `counts` is true.
@@ -173,11 +173,11 @@ fn informer<K: Object>(
     counts: impl Fn(&K, &K) -> bool + Send + Sync + 'static,
 ) -> Informer<K> {
     let changed = Arc::clone(changed);
-    let hear = move |event: &Event<K>| match event {
+    let handler = move |event: &Event<K>| match event {
         Event::Updated { old, new } if !counts(old, new) => {}
         _ => changed.notify_one(),
     };
-    Informer::<K>::new(client, &ListParams::default()).on_event(hear)
+    Informer::<K>::new(client, &ListParams::default()).on_event(handler)
 }
 
 /// Notifies only for pods that the last plan depends on, so that changes elsewhere in the cluster cause no replanning.

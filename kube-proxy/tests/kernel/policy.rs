@@ -51,12 +51,12 @@ impl PolicyTestNetwork {
     fn apply(&mut self, policies: &[Arc<NetworkPolicy>]) {
         let pods = [pod("a", "10.244.1.2"), pod("b", "10.244.1.3")].map(|pod| Arc::new(Pod::clone(&pod).into()));
         let namespace: Namespace = serde_json::from_value(json!({"metadata": {"name": "default"}})).unwrap();
-        let around = NodeTopology {
+        let topology = NodeTopology {
             node: "n1".into(),
             networks: ["10.244.1.0/24".parse().unwrap()].into(),
             tunnels: Vec::new(),
         };
-        let wanted = plan_policies(policies, &pods, &[Arc::new(namespace)], &around);
+        let wanted = plan_policies(policies, &pods, &[Arc::new(namespace)], &topology);
         let dns: IpAddr = "10.96.0.10".parse().unwrap();
         let text = match &self.current {
             None => reload(&wanted, &NftFamily::ALL, &[dns]),

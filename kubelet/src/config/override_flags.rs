@@ -286,8 +286,8 @@ mod tests {
         assert_eq!(file.cgroup_driver, CgroupDriver::Systemd);
         assert_eq!(file.authorization.mode, KubeletAuthorizationMode::Webhook);
         assert_eq!(file.node_status_update_frequency.as_secs(), 4);
-        let vain = ["--bootstrap-kubeconfig", "--pod-infra-container-image"];
-        assert_eq!(settings.unserved, vain);
+        let ignored = ["--bootstrap-kubeconfig", "--pod-infra-container-image"];
+        assert_eq!(settings.unserved, ignored);
         Ok(())
     }
 

@@ -190,7 +190,7 @@ impl DeviceManager {
         count: usize,
         nodes: &NumaSet,
     ) -> Result<DeviceAllocation, DeviceError> {
-        let _turn = self.resource_locks.acquire(name.to_owned()).await;
+        let _lock = self.resource_locks.acquire(name.to_owned()).await;
         let owner: DeviceOwner = (pod.metadata.uid.clone().unwrap_or_default(), container.name.clone());
         let (socket, options) = self.plugin(name)?;
         let refused = |status| DeviceError::Plugin {
@@ -326,14 +326,14 @@ impl DeviceManager {
     fn update_devices(&self, name: &str, number: u64, devices: Vec<Device>) {
         let mut plugins = self.plugins.lock();
         if let Some(plugin) = plugins.get_mut(name).filter(|plugin| plugin.number == number) {
-            let state = |device: Device| {
+            let entry = |device: Device| {
                 let state = DeviceState {
                     is_usable: device.health == "Healthy",
                     topology: device.topology,
                 };
                 (device.id, state)
             };
-            plugin.devices = devices.into_iter().map(state).collect();
+            plugin.devices = devices.into_iter().map(entry).collect();
         }
         drop(plugins);
         self.changed.send_replace(());

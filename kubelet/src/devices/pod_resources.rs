@@ -212,9 +212,9 @@ mod tests {
             nodes: ids.iter().map(|id| device_plugin::NumaNode { id: *id }).collect(),
         };
         let numa_nodes = |topology_info: Option<device_plugin::TopologyInfo>| {
-            let topology_info = device_entries("example.com/gpu", "a", topology_info.as_ref());
+            let entries = device_entries("example.com/gpu", "a", topology_info.as_ref());
             let numa_node = |one: ContainerDevices| one.topology.map(|topology| topology.nodes[0].id);
-            topology_info.into_iter().map(numa_node).collect::<Vec<_>>()
+            entries.into_iter().map(numa_node).collect::<Vec<_>>()
         };
         assert_eq!(numa_nodes(None), [None]);
         assert_eq!(numa_nodes(Some(topology(&[0, 1]))), [Some(0), Some(1)]);

@@ -28,10 +28,10 @@ impl DeviceManager {
         remove_sockets(&self.directory)?;
         let listener = plugin::listen(&self.directory.join(SOCKET))?;
         let devices = self;
-        let ends = stop.clone();
+        let server_stop = stop.clone();
         let respond = move |request| {
             let devices = devices.clone();
-            let stop = ends.clone();
+            let stop = server_stop.clone();
             async move { handle_request(request, &devices, &stop).await }
         };
         plugin::serve(listener, stop, respond).await
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn invalid_registrations_are_rejected() {
-        let request = |version: &str, resource: &str, endpoint: &str| {
+        let error = |version: &str, resource: &str, endpoint: &str| {
             let request = RegisterRequest {
                 version: version.into(),
                 resource_name: resource.into(),
@@ -195,17 +195,17 @@ mod tests {
             };
             validate_registration(&request).err().unwrap_or_default()
         };
-        assert_eq!(request(API_VERSION, "example.com/gpu", "gpu.sock"), "");
-        assert!(request("v1", "example.com/gpu", "gpu.sock").starts_with("requested API version"));
+        assert_eq!(error(API_VERSION, "example.com/gpu", "gpu.sock"), "");
+        assert!(error("v1", "example.com/gpu", "gpu.sock").starts_with("requested API version"));
         for resource in ["cpu", "kubernetes.io/gpu", "node.kubernetes.io/gpu", "example.com/"] {
             assert!(
-                request(API_VERSION, resource, "gpu.sock").contains("is invalid"),
+                error(API_VERSION, resource, "gpu.sock").contains("is invalid"),
                 "{resource}"
             );
         }
         for endpoint in ["", "../gpu.sock", "/run/gpu.sock"] {
             assert!(
-                request(API_VERSION, "example.com/gpu", endpoint).contains("endpoint"),
+                error(API_VERSION, "example.com/gpu", endpoint).contains("endpoint"),
                 "{endpoint}"
             );
         }

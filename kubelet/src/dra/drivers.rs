@@ -77,7 +77,7 @@ impl DraManager {
             _tasks: stop.drop_guard(),
         });
         let mut drivers = self.drivers.lock();
-        drivers.retain(|supported| supported.strong_count() > 0);
+        drivers.retain(|driver| driver.strong_count() > 0);
         drivers.push(Arc::downgrade(&instance));
         self.changed.send_replace(());
         Ok(instance)

@@ -141,7 +141,7 @@ impl DraManager {
             wanted.push((found.uid().to_owned(), entry));
         }
         for (uid, entry) in wanted {
-            let _turn = self.claim_locks.acquire(uid.clone()).await;
+            let _lock = self.claim_locks.acquire(uid.clone()).await;
             self.update_checkpoint(|prepared| {
                 let entry = prepared.0.entry(uid.clone()).or_insert(entry);
                 entry.pods.insert(pod.uid().to_owned());
@@ -264,7 +264,7 @@ impl DraManager {
     pub(crate) async fn release(&self, pod: &str) -> Result<(), DraError> {
         let used = self.prepared.lock().claims_of_pod(pod);
         for uid in used {
-            let _turn = self.claim_locks.acquire(uid.clone()).await;
+            let _lock = self.claim_locks.acquire(uid.clone()).await;
             let entry = self.prepared.lock().0.get(&uid).cloned().unwrap_or_default();
             if entry.pods.len() == 1 {
                 for name in entry.drivers() {

@@ -118,7 +118,7 @@ mod tests {
         let memory = &[PressureCondition::Memory][..];
         let disk = &[PressureCondition::Disk][..];
         let both = &[PressureCondition::Memory, PressureCondition::Disk][..];
-        for (what, looks) in [
+        for (what, steps) in [
             (
                 "a hard threshold at once, until there is more than it asks for",
                 vec![
@@ -159,8 +159,8 @@ mod tests {
                 ],
             ),
         ] {
-            let mut remembered = ThresholdHistory::default();
-            for (second, free, disk_free, pressures, reclaim) in looks {
+            let mut history = ThresholdHistory::default();
+            for (second, free, disk_free, pressures, reclaim) in steps {
                 let observations =
                     [(EvictionSignal::Memory, free), (EvictionSignal::NodeFs, disk_free)].map(|(signal, available)| {
                         let observation = SignalObservation {
@@ -172,7 +172,7 @@ mod tests {
                 let verdict = evaluate_thresholds(
                     &[MEMORY, SOFT, DISK],
                     SignedDuration::from_mins(5),
-                    &mut remembered,
+                    &mut history,
                     &observations.into(),
                     Timestamp::from_second(second).unwrap_or_default(),
                 );

@@ -139,7 +139,7 @@ impl EvictionManager {
         let root = self.meter.root.clone();
         let images = images.map(|images| images.path.clone());
         let pods_memory = self.pods_memory;
-        let look = move || {
+        let read_signals = move || {
             let amount = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
             let observation = |available: u64, capacity: u64| SignalObservation {
                 available: amount(available),
@@ -177,7 +177,7 @@ impl EvictionManager {
             }
             all
         };
-        tokio::task::spawn_blocking(look).await.unwrap_or_default()
+        tokio::task::spawn_blocking(read_signals).await.unwrap_or_default()
     }
 
     /// Reclaims the resource. Returns whether a pod was evicted.

@@ -261,7 +261,7 @@ mod tests {
         let deleted = shows("1", true);
         let create = || MirrorChange::Create(own.clone());
         let delete = |pod: &Arc<Pod>| MirrorChange::Delete(pod.clone());
-        for (what, is_there, shown, expected) in [
+        for (what, exists, shown, expected) in [
             ("missing", true, None, vec![create()]),
             ("there", true, Some(&good), vec![]),
             ("another", true, Some(&old), vec![delete(&old), create()]),
@@ -269,7 +269,7 @@ mod tests {
             ("without its file", false, Some(&good), vec![delete(&good)]),
         ] {
             let map = |pod: Option<&Arc<Pod>>| pod.map(|pod| (key(pod), pod.clone())).into_iter().collect();
-            assert_eq!(plan(&map(is_there.then_some(&own)), &map(shown)), expected, "{what}");
+            assert_eq!(plan(&map(exists.then_some(&own)), &map(shown)), expected, "{what}");
         }
     }
 

@@ -182,7 +182,7 @@ impl NodeStatusReporter {
             ..Default::default()
         };
         let failure_log = FailureLog::new("report the node's status", API_REMEDY);
-        let (mut pressures, mut ends) = (self.pressures.clone(), self.is_shutting_down.clone());
+        let (mut pressures, mut is_shutting_down) = (self.pressures.clone(), self.is_shutting_down.clone());
         let (mut volumes, mut devices) = (self.volumes.clone(), self.devices.changes());
         let mut silence = RuntimeOutage::default();
         loop {
@@ -201,7 +201,7 @@ impl NodeStatusReporter {
                 () = tokio::time::sleep(pause) => {}
                 // The sender lives as long as the eviction manager.
                 Ok(()) = pressures.changed() => {}
-                Ok(()) = ends.changed() => {}
+                Ok(()) = is_shutting_down.changed() => {}
                 Ok(()) = volumes.changed() => {}
                 Ok(()) = devices.changed() => {}
                 () = stop.cancelled() => return,
@@ -286,12 +286,12 @@ impl NodeStatusReporter {
     }
 
     fn record_startup_events(&self, node: &Node) {
-        let tell = |reason: &str, message: &str| self.recorder.event(node, EventType::Normal, reason, message);
-        tell("Starting", "Starting kubelet.");
-        tell("NodeAllocatableEnforced", "Updated Node Allocatable limit across pods");
+        let record_event = |reason: &str, message: &str| self.recorder.event(node, EventType::Normal, reason, message);
+        record_event("Starting", "Starting kubelet.");
+        record_event("NodeAllocatableEnforced", "Updated Node Allocatable limit across pods");
         let conditions = node.status.clone().unwrap_or_default();
         for reason in conditions::events(&NodeStatus::default(), &conditions) {
-            tell(reason, &format!("Node {} status is now: {reason}", node.name()));
+            record_event(reason, &format!("Node {} status is now: {reason}", node.name()));
         }
     }
 
@@ -511,10 +511,11 @@ mod tests {
     fn runtime_restart_is_tolerated() {
         let start = Instant::now();
         let mut silence = RuntimeOutage::default();
-        let mut look = |seconds, is_silent| silence.is_within_grace(is_silent, start + Duration::from_secs(seconds));
-        assert!(!look(0, true), "nobody has heard of it yet");
-        assert!(!look(1, false));
-        assert!(look(2, true) && look(30, true) && !look(31, true));
-        assert!(!look(40, false) && look(41, true));
+        let mut is_within_grace =
+            |seconds, is_silent| silence.is_within_grace(is_silent, start + Duration::from_secs(seconds));
+        assert!(!is_within_grace(0, true), "nobody has heard of it yet");
+        assert!(!is_within_grace(1, false));
+        assert!(is_within_grace(2, true) && is_within_grace(30, true) && !is_within_grace(31, true));
+        assert!(!is_within_grace(40, false) && is_within_grace(41, true));
     }
 }

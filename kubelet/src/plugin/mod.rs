@@ -162,9 +162,9 @@ where
     let mut respond = Some(respond);
     let service = tower::service_fn(|request: tonic::Request<I>| {
         // A unary service is called only once.
-        let respond = respond.take().map(|respond| respond(request.into_inner()));
-        let respond = respond.unwrap_or_else(|| Err(Status::internal("unary handler called twice")));
-        async { respond.map(tonic::Response::new) }
+        let result = respond.take().map(|respond| respond(request.into_inner()));
+        let result = result.unwrap_or_else(|| Err(Status::internal("unary handler called twice")));
+        async { result.map(tonic::Response::new) }
     });
     let codec = tonic_prost::ProstCodec::<O, I>::default();
     tonic::server::Grpc::new(codec).unary(service, request).await

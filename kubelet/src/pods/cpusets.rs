@@ -18,7 +18,7 @@ impl PodWorker {
             return manager.assign(&self.pod, Vec::new()).map(drop);
         }
         // A device plugin can hang while this is held, so only new pods that compete for devices wait for it.
-        let _turn = manager.planning_lock.lock().await;
+        let _lock = manager.planning_lock.lock().await;
         if manager.assign(&self.pod, devices.numa_devices(&uid))? {
             // Otherwise the next pod would be planned with the same devices. A failure is retried at the start.
             for container in all_containers(&self.pod).collect::<Vec<_>>() {

@@ -228,17 +228,21 @@ impl ProbeResults {
 
     /// `None` if the container has neither a startup nor a readiness probe.
     pub(super) fn started_and_ready(&self, id: &str) -> Option<(bool, bool)> {
-        let board = self.0.lock();
+        let results = self.0.lock();
         let [startup, readiness] =
-            [ProbeKind::Startup, ProbeKind::Readiness].map(|kind| board.get(&(id.to_owned(), kind)));
+            [ProbeKind::Startup, ProbeKind::Readiness].map(|kind| results.get(&(id.to_owned(), kind)));
         let passes = |good: Option<&Option<bool>>| good.is_none_or(|good| *good == Some(true));
         let is_asked = startup.or(readiness).is_some();
         is_asked.then(|| (passes(startup), passes(startup) && passes(readiness)))
     }
 
     pub(super) fn readiness(&self, observed: &ObservedPod) -> ContainerReadiness {
-        let board = self.0.lock();
-        let passes = |id: &str, kind| board.get(&(id.to_owned(), kind)).is_none_or(|good| *good == Some(true));
+        let results = self.0.lock();
+        let passes = |id: &str, kind| {
+            results
+                .get(&(id.to_owned(), kind))
+                .is_none_or(|good| *good == Some(true))
+        };
         let mut readiness = ContainerReadiness::default();
         for seen in observed.running() {
             if passes(&seen.id, ProbeKind::Startup) {
@@ -382,8 +386,8 @@ impl ProbeWorker {
     }
 
     fn startup_passed(&self) -> bool {
-        let board = self.reporter.board.0.lock();
-        board
+        let results = self.reporter.board.0.lock();
+        results
             .get(&(self.target.id.clone(), ProbeKind::Startup))
             .is_none_or(|good| *good == Some(true))
     }

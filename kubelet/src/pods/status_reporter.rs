@@ -99,7 +99,7 @@ pub(super) fn with_status(pod: &Pod, status: PodStatus) -> Pod {
 }
 
 /// The status with current probe results; `None` if nothing changed.
-fn with_readiness(pod: &Pod, status: &PodStatus, board: &ProbeResults, now: Timestamp) -> Option<PodStatus> {
+fn with_readiness(pod: &Pod, status: &PodStatus, results: &ProbeResults, now: Timestamp) -> Option<PodStatus> {
     let spec = pod.spec.as_ref()?;
     let is_once = |name: &str| {
         let mut init = spec.init_containers.iter().flatten();
@@ -116,7 +116,7 @@ fn with_readiness(pod: &Pod, status: &PodStatus, board: &ProbeResults, now: Time
         let Some((_, id)) = id.filter(|_| runs && !is_once(&container.name)) else {
             continue;
         };
-        if let Some((started, ready)) = board.started_and_ready(id)
+        if let Some((started, ready)) = results.started_and_ready(id)
             && (container.started, container.ready) != (Some(started), ready)
         {
             changes.push((container.name.clone(), started, ready));
@@ -157,22 +157,22 @@ mod tests {
                 "containerStatuses": [container("a", "running", true), container("b", "running", true)]}});
         let mut pod: Pod = api::Object::from_value(pod)?;
         let now = Timestamp::UNIX_EPOCH;
-        let board = |a: Option<bool>| {
-            let board = ProbeResults::default();
-            board.set("id-once", ProbeKind::Readiness, Some(false));
-            board.set("id-a", ProbeKind::Readiness, a);
-            board
+        let results = |a: Option<bool>| {
+            let results = ProbeResults::default();
+            results.set("id-once", ProbeKind::Readiness, Some(false));
+            results.set("id-a", ProbeKind::Readiness, a);
+            results
         };
-        let readiness = |pod: &Pod, board: &ProbeResults| {
+        let readiness = |pod: &Pod, results: &ProbeResults| {
             let status = pod.status.as_ref()?;
-            with_readiness(pod, status, board, now)
+            with_readiness(pod, status, results, now)
         };
         assert_eq!(
-            readiness(&pod, &board(Some(true))),
+            readiness(&pod, &results(Some(true))),
             None,
             "what has no probe stays as it is"
         );
-        pod.status = readiness(&pod, &board(None));
+        pod.status = readiness(&pod, &results(None));
         let status = pod.status.clone().unwrap_or_default();
         let shown: Vec<bool> = status.container_statuses.iter().flatten().map(|it| it.ready).collect();
         assert_eq!(shown, [false, true]);
@@ -187,7 +187,7 @@ mod tests {
             (of("Ready"), of("ContainersReady"), of("Own")),
             (Some("False"), Some("False"), Some("True"))
         );
-        assert_eq!(readiness(&pod, &board(Some(false))), None);
+        assert_eq!(readiness(&pod, &results(Some(false))), None);
         Ok(())
     }
 }

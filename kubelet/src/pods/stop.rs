@@ -97,7 +97,7 @@ impl PodWorker {
             }
             // A host network pod runs no CNI plugins, and may be what other pods' plugins are waiting for.
             let on_host = self.pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
-            let _turn = match on_host {
+            let _lock = match on_host {
                 true => None,
                 false => SANDBOX_RELEASE_PERMITS.acquire().await.ok(),
             };

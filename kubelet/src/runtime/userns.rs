@@ -122,7 +122,7 @@ pub(crate) fn allocate(
     max_pods: u32,
     length: Option<u32>,
 ) -> Result<cri::UserNamespace, UserNamespaceError> {
-    let _turn = ALLOCATION_LOCK.lock();
+    let _lock = ALLOCATION_LOCK.lock();
     let (first, length) = match read(&pods.join(uid))? {
         Some(range) => range,
         None => {

@@ -90,7 +90,7 @@ fn serve(stream: UnixStream, config: &Path, locks: &std::sync::mpsc::Sender<Unix
         )?;
         if lock.is_some() && locks_issued == 0 {
             locks_issued += 1;
-            for ends in [true, false] {
+            for is_starting in [true, false] {
                 serial += 1;
                 let signal = DbusMessage {
                     kind: DbusMessageType::Signal,
@@ -99,7 +99,7 @@ fn serve(stream: UnixStream, config: &Path, locks: &std::sync::mpsc::Sender<Unix
                     interface: "org.freedesktop.login1.Manager".into(),
                     member: "PrepareForShutdown".into(),
                     signature: "b".into(),
-                    body: u32::from(ends).to_le_bytes().to_vec(),
+                    body: u32::from(is_starting).to_le_bytes().to_vec(),
                     ..Default::default()
                 };
                 writer.write_all(&signal.encode())?;

@@ -24,12 +24,12 @@ impl CpuRateTracker {
     pub(crate) fn record(&self, path: &Path, total: u64, now: Timestamp) -> Option<u64> {
         let mut all = self.0.lock();
         let Some(last) = all.get_mut(path) else {
-            let look = CpuSample {
+            let sample = CpuSample {
                 at: now,
                 total,
                 rate: None,
             };
-            all.insert(path.to_path_buf(), look);
+            all.insert(path.to_path_buf(), sample);
             return None;
         };
         let passed = now.duration_since(last.at);
@@ -47,7 +47,7 @@ impl CpuRateTracker {
 
     /// Discards samples older than `before`.
     pub(crate) fn prune(&self, before: Timestamp) {
-        self.0.lock().retain(|_, look| look.at >= before);
+        self.0.lock().retain(|_, sample| sample.at >= before);
     }
 }
 

@@ -53,11 +53,11 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
         return unary(request, |_: InfoRequest| Ok(info.clone())).await;
     }
     if path == method::NOTIFY_REGISTRATION_STATUS {
-        let hear = |status: RegistrationStatus| {
+        let record_status = |status: RegistrationStatus| {
             calls.lock().push(format!("registered {}", status.plugin_registered));
             Ok(RegistrationStatusResponse {})
         };
-        return unary(request, hear).await;
+        return unary(request, record_status).await;
     }
     if path == HEALTH_VERSIONS[0].1 {
         // The device fails once the test says so.
@@ -196,9 +196,9 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
     calls.lock().push("fail".into());
     node.until("uid-keeps", "failure", |pod| shows(pod, "Unhealthy"))
         .await?;
-    let tell = "[ -c /dev/toy ] && echo -n $TOY > /dev/termination-log";
+    let script = "[ -c /dev/toy ] && echo -n $TOY > /dev/termination-log";
     let is_over = |pod: &Pod| matches!(phase(pod), "Succeeded" | "Failed");
-    node.apply(pod_with_claim("tells", "other", tell)?);
+    node.apply(pod_with_claim("tells", "other", script)?);
     let over = node.until("uid-tells", "end", is_over).await?;
     assert_eq!(message(&over).as_deref(), Some("other"), "{:#?}", over.status);
     node.delete("uid-tells", 1).await?;
@@ -210,7 +210,7 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
 
     // An extended resource that the scheduler has mapped to a claim.
     let resource = "deviceclass.resource.kubernetes.io/toy";
-    let container = json!({"name": "main", "command": ["sh", "-c", tell], "resources": {"limits": {resource: "1"}}});
+    let container = json!({"name": "main", "command": ["sh", "-c", script], "resources": {"limits": {resource: "1"}}});
     let mut mapped = pod("mapped", json!({"restartPolicy": "Never", "containers": [container]}))?;
     let mapping = json!({"containerName": "main", "resourceName": resource, "requestName": "other"});
     mapped.status = serde_json::from_value(
@@ -227,15 +227,15 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
     assert_eq!(message(&over).as_deref(), Some("other"), "{:#?}", over.status);
     node.delete("uid-mapped", 1).await?;
 
-    node.apply(pod_with_claim("stranger", "one", tell)?);
+    node.apply(pod_with_claim("stranger", "one", script)?);
     let refusal = "is not allowed to use ResourceClaim shared";
-    let is_told = || {
+    let is_reported = || {
         let events = node.memory.events.lock();
         events
             .iter()
             .any(|(reason, text)| reason == "FailedPrepareDynamicResources" && text.contains(refusal))
     };
-    node.eventually("refusal", is_told).await?;
+    node.eventually("refusal", is_reported).await?;
     node.delete("uid-stranger", 1).await?;
 
     // The prepared state survives a kubelet restart.

@@ -160,14 +160,14 @@ impl FakeCsiDriver {
     }
 
     fn expand(&mut self, request: NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse, Status> {
-        let is_there = self.published.get(&request.volume_path) == Some(&request.volume_id);
+        let is_published = self.published.get(&request.volume_path) == Some(&request.volume_id);
         let is_staged = self
             .staged
             .contains(&(request.volume_id.clone(), request.staging_target_path));
         self.require(
             method::NODE_EXPAND_VOLUME,
             &[
-                (is_there, "volume_path is where the volume is published"),
+                (is_published, "volume_path is where the volume is published"),
                 (is_staged, "staging_target_path is where it was staged"),
                 (
                     is_valid_capability(request.volume_capability.as_ref()),
@@ -181,10 +181,10 @@ impl FakeCsiDriver {
     }
 
     fn stats(&mut self, request: &NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, Status> {
-        let is_there = self.published.get(&request.volume_path) == Some(&request.volume_id);
+        let is_published = self.published.get(&request.volume_path) == Some(&request.volume_id);
         self.require(
             method::NODE_GET_VOLUME_STATS,
-            &[(is_there, "volume_path is where the volume is published")],
+            &[(is_published, "volume_path is where the volume is published")],
         )?;
         let usage = VolumeUsage {
             available: 3,
@@ -218,8 +218,8 @@ where
     O: Message + 'static,
 {
     let service = tower::service_fn(|request: tonic::Request<I>| {
-        let respond = respond(request.into_inner());
-        async { respond.map(tonic::Response::new) }
+        let result = respond(request.into_inner());
+        async { result.map(tonic::Response::new) }
     });
     let codec = tonic_prost::ProstCodec::<O, I>::default();
     tonic::server::Grpc::new(codec).unary(service, request).await
@@ -237,11 +237,11 @@ async fn answer(request: Request<Incoming>, driver: &Mutex<FakeCsiDriver>, endpo
             unary(request, |_: InfoRequest| Ok(info.clone())).await
         }
         NOTIFY_REGISTRATION_STATUS => {
-            let hear = |status: RegistrationStatus| {
+            let record_status = |status: RegistrationStatus| {
                 driver.lock().is_registered = status.plugin_registered;
                 Ok(RegistrationStatusResponse {})
             };
-            unary(request, hear).await
+            unary(request, record_status).await
         }
         method::NODE_GET_CAPABILITIES => {
             let can = |kind: NodeCapability| NodeServiceCapability {

@@ -170,7 +170,7 @@ async fn check_pod_resources_api(node: &TestKubelet) -> anyhow::Result<()> {
 async fn containers_get_the_requested_devices() -> anyhow::Result<()> {
     let (_containerd, node) = kubelet().await?;
     register(&node).await?;
-    let tell = "[ -c /dev/toy ] && echo -n $TOY > /dev/termination-log";
+    let script = "[ -c /dev/toy ] && echo -n $TOY > /dev/termination-log";
     let is_over = |pod: &Pod| matches!(phase(pod), "Succeeded" | "Failed");
 
     node.apply(pod_with_device("keeps", "sleep 1000")?);
@@ -180,7 +180,7 @@ async fn containers_get_the_requested_devices() -> anyhow::Result<()> {
         json!(running.status)["containerStatuses"][0]["allocatedResourcesStatus"],
         health
     );
-    node.apply(pod_with_device("second", tell)?);
+    node.apply(pod_with_device("second", script)?);
     let over = node.until("uid-second", "end", is_over).await?;
     assert_eq!(message(&over).as_deref(), Some("b"), "{:#?}", over.status);
     node.delete("uid-second", 1).await?;
@@ -191,11 +191,11 @@ async fn containers_get_the_requested_devices() -> anyhow::Result<()> {
     let node = restart_kubelet(&node).await?;
     node.apply(node.memory.pod("uid-keeps"));
     register(&node).await?;
-    node.apply(pod_with_device("third", tell)?);
+    node.apply(pod_with_device("third", script)?);
     let over = node.until("uid-third", "end", is_over).await?;
     assert_eq!(message(&over).as_deref(), Some("b"), "{:#?}", over.status);
     node.delete("uid-keeps", 1).await?;
-    node.apply(pod_with_device("fourth", tell)?);
+    node.apply(pod_with_device("fourth", script)?);
     let over = node.until("uid-fourth", "end", is_over).await?;
     assert_eq!(message(&over).as_deref(), Some("a"), "{:#?}", over.status);
     for uid in ["uid-third", "uid-fourth"] {
@@ -212,12 +212,12 @@ async fn containers_get_the_requested_devices() -> anyhow::Result<()> {
         .register_discovered("example.com/late", socket, &[API_VERSION.into()], &stop)
         .await?;
     assert_eq!(taken, Ok(()));
-    let is_there = || {
+    let is_allocatable = || {
         devices
             .capacity()
             .1
             .get("example.com/late")
             .is_some_and(|amount| amount.0 == "2")
     };
-    node.eventually("devices", is_there).await
+    node.eventually("devices", is_allocatable).await
 }

@@ -84,15 +84,15 @@ async fn image_pull_secrets_grant_registry_access() -> anyhow::Result<()> {
         .lock()
         .extend(secrets.map(|(name, secret)| (name, secret.into())));
 
-    let asking = |name: &str, policy: &str, secrets: serde_json::Value| {
+    let pod_with_policy = |name: &str, policy: &str, secrets: serde_json::Value| {
         let container = json!({"name": "c", "image": image, "imagePullPolicy": policy, "command": ["true"]});
         pod(
             name,
             json!({"restartPolicy": "Never", "imagePullSecrets": secrets, "containers": [container]}),
         )
     };
-    let stranger = || asking("stranger", "IfNotPresent", json!([]));
-    node.apply(stranger()?);
+    let without_secret = || pod_with_policy("stranger", "IfNotPresent", json!([]));
+    node.apply(without_secret()?);
     let waits = |pod: &Pod| {
         let status = pod.status.as_ref()?.container_statuses.as_ref()?.first()?.clone();
         status.state?.waiting?.reason
@@ -105,12 +105,12 @@ async fn image_pull_secrets_grant_registry_access() -> anyhow::Result<()> {
     for name in ["new", "old"] {
         let uid = format!("uid-{name}");
         for policy in ["Always", "Never"] {
-            node.apply(asking(name, policy, json!([{"name": name}]))?);
+            node.apply(pod_with_policy(name, policy, json!([{"name": name}]))?);
             node.until(&uid, "pull", |pod| phase(pod) == "Succeeded").await?;
             node.delete(&uid, 1).await?;
         }
         // The image is present, but needs credentials.
-        node.apply(stranger()?);
+        node.apply(without_secret()?);
         node.until("uid-stranger", "refusal", |pod| {
             waits(pod).as_deref() == Some("ErrImagePull")
         })

@@ -329,7 +329,7 @@ impl TestKubelet {
                 is_shutting_down: watch::channel(false).1,
             },
         });
-        let meter = Arc::new(StatsProvider {
+        let stats = Arc::new(StatsProvider {
             runtime: runtime.clone(),
             cgroups,
             root: root.to_owned(),
@@ -348,7 +348,7 @@ impl TestKubelet {
         Ok(Self {
             deps,
             pod_workers,
-            meter,
+            meter: stats,
             pods,
             memory,
             pressures,

@@ -182,7 +182,7 @@ impl TopologyCounts {
 
     /// Sets or removes a namespace's labels; returns whether they changed.
     pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<BTreeMap<String, String>>) -> bool {
-        let is_news = self.namespaces.get(name).cloned().unwrap_or_default() != labels.clone().unwrap_or_default();
+        let has_changed = self.namespaces.get(name).cloned().unwrap_or_default() != labels.clone().unwrap_or_default();
         match labels {
             Some(labels) => self.namespaces.insert(name.to_owned(), labels),
             None => self.namespaces.remove(name),
@@ -192,8 +192,8 @@ impl TopologyCounts {
             .iter()
             .filter(|(_, selection, _)| selection.has_namespace_selector());
         let selections: Vec<Id> = selections.map(|(id, ..)| id).collect();
-        if !is_news || selections.is_empty() {
-            return is_news;
+        if !has_changed || selections.is_empty() {
+            return has_changed;
         }
         let cohorts = self.cohorts.iter().filter(|(_, like, _)| like.0.key.namespace == name);
         let cohorts: Vec<Id> = cohorts.map(|(id, ..)| id).collect();
@@ -464,10 +464,12 @@ impl TopologyCounts {
         self.now += 1;
         let mut queries = PodQueries::default();
         if let Some(affinity) = &pod.affinity {
-            if let Some(company) = &affinity.required_selection {
-                let company = self.selection(company);
+            if let Some(required) = &affinity.required_selection {
+                let required = self.selection(required);
                 let terms = affinity.required.iter();
-                queries.required = terms.map(|term| self.term_query(company, &term.topology_key)).collect();
+                queries.required = terms
+                    .map(|term| self.term_query(required, &term.topology_key))
+                    .collect();
             }
             let mut one = |term: &affinity::AffinityTerm| {
                 let selection = self.selection(&term.pods);

@@ -58,16 +58,16 @@ impl ReferenceModel {
             value.is_some() && host.labels().get(key) == value
         };
         let (near, away) = required(wanted);
-        let company = || {
+        let required_pods = || {
             self.placed()
                 .filter(|(other, _)| near.iter().all(|term| self.term_matches(term, wanted, other)))
         };
-        let is_first = company()
+        let is_first = required_pods()
             .all(|(_, host)| near.iter().all(|term| !host.labels().contains_key(&term.topology_key)))
             && near.iter().all(|term| self.term_matches(term, wanted, wanted));
         let has_company = near.iter().all(|term| match is_first {
             true => on.labels().contains_key(&term.topology_key),
-            false => company().any(|(_, host)| together(host, &term.topology_key)),
+            false => required_pods().any(|(_, host)| together(host, &term.topology_key)),
         });
         let is_bothered = self.placed().any(|(other, host)| {
             let by_us = away
@@ -85,11 +85,11 @@ impl ReferenceModel {
     fn affinity_score(&self, wanted: &Pod, on: &Node) -> i64 {
         let mut score = 0;
         for (other, host) in self.placed() {
-            let mut rate = |term: &PodAffinityTerm, owner: &Pod, meant: &Pod, weight: i64| {
+            let mut rate = |term: &PodAffinityTerm, owner: &Pod, target: &Pod, weight: i64| {
                 let value = on.labels().get(&term.topology_key);
                 if value.is_some()
                     && host.labels().get(&term.topology_key) == value
-                    && self.term_matches(term, owner, meant)
+                    && self.term_matches(term, owner, target)
                 {
                     score += weight;
                 }

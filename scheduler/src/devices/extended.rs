@@ -126,15 +126,17 @@ pub(super) fn claim<'a>(
 /// Container, request name and the request's device count, for one resource. An init container borrows the devices of
 /// containers that start after it, and all init containers share one request for the rest.
 fn assign<'a>(requests: &[&'a ExtendedRequest]) -> Vec<(&'a str, &'a str, i64)> {
-    let lasting = |from: usize| requests[from..].iter().filter(|it| !it.is_temporary);
-    let shortfall = |at: usize| lasting(at).fold(requests[at].count, |rest, it| rest.saturating_sub(it.count));
+    let long_running = |from: usize| requests[from..].iter().filter(|it| !it.is_temporary);
+    let shortfall = |at: usize| long_running(at).fold(requests[at].count, |rest, it| rest.saturating_sub(it.count));
     let temporary = || (0..requests.len()).filter(|at| requests[*at].is_temporary);
     let largest = temporary().rev().max_by_key(|at| shortfall(*at));
-    let mut assigned: Vec<_> = lasting(0).map(|it| (&*it.container, &*it.name, it.count)).collect();
+    let mut assigned: Vec<_> = long_running(0)
+        .map(|it| (&*it.container, &*it.name, it.count))
+        .collect();
     for at in temporary() {
         let shared = largest.map(|largest| (&*requests[largest].name, shortfall(largest)));
         let mut missing = requests[at].count;
-        for (name, count) in lasting(at).map(|it| (&*it.name, it.count)).chain(shared) {
+        for (name, count) in long_running(at).map(|it| (&*it.name, it.count)).chain(shared) {
             if missing > 0 {
                 assigned.push((&*requests[at].container, name, count));
                 missing = missing.saturating_sub(count);

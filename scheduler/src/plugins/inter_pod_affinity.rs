@@ -65,13 +65,13 @@ impl Filter for InterPodAffinity {
         if check.wanted.is_empty() && check.avoided.is_empty() && check.closed.is_empty() {
             return None;
         }
-        let company = cycle
+        let required = cycle
             .pod
             .affinity
             .as_ref()
             .and_then(|affinity| affinity.required_selection.as_ref());
-        check.may_be_first = company.is_some_and(|company| counts.matches(company, cycle.pod))
-            && check.wanted.iter().all(|company| company.is_empty());
+        check.may_be_first = required.is_some_and(|required| counts.matches(required, cycle.pod))
+            && check.wanted.iter().all(|required| required.is_empty());
         Some(Box::new(check))
     }
 
@@ -93,8 +93,8 @@ impl Filter for InterPodAffinity {
     fn should_requeue(&self, pod: &PodInfo, change: &ClusterEvent<'_>, cluster: &ClusterCache) -> bool {
         let (own, counts) = (pod.affinity.as_deref(), cluster.counts());
         let is_company = |other: &PodInfo| {
-            let company = own.and_then(|own| own.required_selection.as_ref());
-            company.is_some_and(|company| counts.matches(company, other))
+            let required = own.and_then(|own| own.required_selection.as_ref());
+            required.is_some_and(|required| counts.matches(required, other))
         };
         let any_matches =
             |terms: &[AffinityTerm], other: &PodInfo| terms.iter().any(|term| counts.matches(&term.pods, other));
@@ -126,9 +126,9 @@ fn has_pods(counts: &DomainCounts<'_>, slot: Id) -> bool {
 impl NodeCheck for InterPodAffinityCheck<'_> {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
         let slot = node.slot;
-        let is_good = |company: &DomainCounts<'_>| match self.may_be_first {
-            true => company.domain(slot).is_some(),
-            false => has_pods(company, slot),
+        let is_good = |counts: &DomainCounts<'_>| match self.may_be_first {
+            true => counts.domain(slot).is_some(),
+            false => has_pods(counts, slot),
         };
         if !self.wanted.iter().all(is_good) {
             return FilterVerdict::Unresolvable("node(s) didn't match pod affinity rules".into());

@@ -101,7 +101,7 @@ fn distinct(domains: impl Iterator<Item = Option<Id>>) -> usize {
         }
         seen[at] = true;
     }
-    seen.iter().filter(|is_there| **is_there).count()
+    seen.iter().filter(|is_seen| **is_seen).count()
 }
 
 struct TopologySpreadScore<'a> {

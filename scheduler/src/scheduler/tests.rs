@@ -369,7 +369,7 @@ fn namespace_label_change_makes_pods_schedulable() {
     scheduler.handle_input(SchedulerInput::Node(Event::Added(node("n").build())), now);
     let other = pod("other").namespace("team").label("app", "db").on("n");
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(other.info())), now);
-    let hermit = pod("hermit").away_from("db", "kubernetes.io/hostname").spec(|spec| {
+    let exclusive = pod("hermit").away_from("db", "kubernetes.io/hostname").spec(|spec| {
         let affinity = spec
             .affinity
             .as_mut()
@@ -381,7 +381,7 @@ fn namespace_label_change_makes_pods_schedulable() {
             ..LabelSelector::default()
         });
     });
-    scheduler.handle_input(SchedulerInput::Pod(Event::Added(hermit.info())), now);
+    scheduler.handle_input(SchedulerInput::Pod(Event::Added(exclusive.info())), now);
     assert_eq!(placements(&mut scheduler, now), [""; 0]);
     let (old, new) = (team("front"), team("back"));
     scheduler.handle_input(SchedulerInput::Namespace(Event::Updated { old, new }), now);

@@ -87,7 +87,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         .on_event(move |event| by_secret.add(api::Object::key(&**event.object())));
     let by_entrance = queue.clone();
     // The desired certificates depend on several objects, so every change triggers a full resync.
-    let entrances = host_owners::watch(setup, move || by_entrance.add(resync_key()));
+    let ownership_caches = host_owners::watch(setup, move || by_entrance.add(resync_key()));
     let again = queue.clone();
     setup.run("acme", queue, WORKERS, move |caches| {
         let certifier = Arc::new(AcmeController {
@@ -96,7 +96,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             queue: again,
             events,
             shutdown,
-            ownership_caches: entrances,
+            ownership_caches,
             is_tidy: AtomicBool::new(false),
             wanted: parking_lot::Mutex::default(),
             ownership: parking_lot::Mutex::default(),

@@ -312,8 +312,8 @@ mod tests {
     use super::*;
 
     /// A mock CA on loopback, and a channel with the certificate that each order replaces. Its responses depend on the
-    /// serial number; without `knows` it does not support RFC 9773.
-    fn mock_ca(knows: bool) -> (AcmeSettings, Receiver<Value>) {
+    /// serial number; without `has_renewal_info` it does not support RFC 9773.
+    fn mock_ca(has_renewal_info: bool) -> (AcmeSettings, Receiver<Value>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let own = format!("http://{}", listener.local_addr().unwrap());
         let settings = AcmeSettings {
@@ -338,7 +338,7 @@ mod tests {
                     "/directory" => {
                         let [nonce, account, order, renewal] =
                             ["nonce", "account", "order", "renewal"].map(|path| format!("{own}/{path}"));
-                        let renewal = knows.then_some(renewal);
+                        let renewal = has_renewal_info.then_some(renewal);
                         (
                             200,
                             "",
@@ -401,14 +401,14 @@ mod tests {
             start: "2026-03-01T00:00:00Z".parse().unwrap(),
             end: "2026-03-03T00:00:00Z".parse().unwrap(),
         });
-        for (knows, serial, window, hours) in [
+        for (has_renewal_info, serial, window, hours) in [
             (true, "good", suggested, Some(1)),
             (true, "bare", suggested, None),
             (true, "busy", None, Some(2)),
             (true, "unknown", None, None),
             (false, "good", None, None),
         ] {
-            let (settings, _orders) = mock_ca(knows);
+            let (settings, _orders) = mock_ca(has_renewal_info);
             let http = AcmeHttpClient::new(&settings, ProxyConnector::default()).unwrap();
             let response = fetch_renewal_info(&http, &settings.server, &id(serial), Timestamp::UNIX_EPOCH).await;
             let pause = hours.map(SignedDuration::from_hours);
@@ -426,13 +426,13 @@ mod tests {
         };
         let owners =
             hostnames::OwnershipTracker::default().decide(&claims, hostnames::HostPolicy::default(), None, context);
-        for (knows, serial, expected, is_placed) in [
+        for (has_renewal_info, serial, expected, is_placed) in [
             (true, "good", json!(["key.good"]), true),
             (true, "replaced", json!(["key.replaced", null]), true),
             (true, "busy", json!(["key.busy"]), false),
             (false, "good", json!([null]), true),
         ] {
-            let (settings, orders) = mock_ca(knows);
+            let (settings, orders) = mock_ca(has_renewal_info);
             let http = AcmeHttpClient::new(&settings, ProxyConnector::default()).unwrap();
             let (account, _) = open_account(&http, &settings, &AcmeCredentials::default(), None)
                 .await

@@ -261,7 +261,7 @@ impl AttachDetachController {
         attachments: &[Arc<VolumeAttachment>],
         taken: &[String],
     ) {
-        let tell = |volume: &str, kind, reason: &str, text: &str| {
+        let record_event = |volume: &str, kind, reason: &str, text: &str| {
             for pod in wanted.get(volume).iter().flat_map(|wanted| &wanted.pods) {
                 self.events.event(&**pod, kind, reason, text);
             }
@@ -270,7 +270,7 @@ impl AttachDetachController {
             let text = format!(
                 "Multi-Attach error for volume \"{volume}\" Volume is already exclusively attached to one node and can't be attached to another"
             );
-            tell(volume, EventType::Warning, "FailedAttachVolume", &text);
+            record_event(volume, EventType::Warning, "FailedAttachVolume", &text);
         }
         for attachment in attachments {
             let error = attachment
@@ -280,7 +280,7 @@ impl AttachDetachController {
             let message = error.and_then(|error| error.message.as_deref());
             if let (Some(volume), Some(message)) = (volume_of(attachment), message) {
                 let text = format!("AttachVolume.Attach failed for volume \"{volume}\" : {message}");
-                tell(volume, EventType::Warning, "FailedAttachVolume", &text);
+                record_event(volume, EventType::Warning, "FailedAttachVolume", &text);
             }
         }
     }

@@ -38,40 +38,40 @@ impl<'a> PodGroups<'a> {
         pods: &'a [Arc<CachedPod>],
         samples: &PodSamples,
         is_cpu: bool,
-        youth: StartupPeriods,
+        startup: StartupPeriods,
         now: Timestamp,
     ) -> PodGroups<'a> {
-        let mut census = PodGroups::default();
+        let mut groups = PodGroups::default();
         for pod in pods {
             let name = pod.name();
             if pod.is_deleting() || pods::phase(pod) == "Failed" {
-                census.leaving.push(name);
+                groups.leaving.push(name);
             } else if pods::phase(pod) == "Pending" {
-                census.unready.push(name);
+                groups.unready.push(name);
             } else if let Some(sample) = samples.get(name) {
-                if is_cpu && is_unready(pod, sample.at, sample.window, youth, now) {
-                    census.unready.push(name);
+                if is_cpu && is_unready(pod, sample.at, sample.window, startup, now) {
+                    groups.unready.push(name);
                 } else {
-                    census.ready += 1;
+                    groups.ready += 1;
                 }
             } else {
-                census.missing.push(name);
+                groups.missing.push(name);
             }
         }
-        census
+        groups
     }
 }
 
-fn is_unready(pod: &CachedPod, measured: Timestamp, window: Duration, youth: StartupPeriods, now: Timestamp) -> bool {
+fn is_unready(pod: &CachedPod, measured: Timestamp, window: Duration, startup: StartupPeriods, now: Timestamp) -> bool {
     let (Some(ready), Some(started)) = (&pod.ready, pod.started) else {
         return true;
     };
     let is_false = ready.status == "False";
     let since = ready.last_transition_time.as_ref().map(|time| time.0);
-    if elapsed(started, now) < youth.cpu_initialization_period {
+    if elapsed(started, now) < startup.cpu_initialization_period {
         is_false || since.is_some_and(|since| measured < since || elapsed(since, measured) < window)
     } else {
-        is_false && since.is_none_or(|since| elapsed(started, since) < youth.initial_readiness_delay)
+        is_false && since.is_none_or(|since| elapsed(started, since) < startup.initial_readiness_delay)
     }
 }
 
@@ -173,11 +173,11 @@ mod tests {
             let samples = sample.map(|sample| ("a".to_owned(), sample));
             let samples: PodSamples = samples.into_iter().collect();
             for (is_cpu, expected) in [(true, cpu), (false, other)] {
-                let census = PodGroups::classify(&pods, &samples, is_cpu, STARTUP_PERIODS, now());
-                let found = match census {
+                let groups = PodGroups::classify(&pods, &samples, is_cpu, STARTUP_PERIODS, now());
+                let found = match groups {
                     PodGroups { ready: 1, .. } => ready,
-                    _ if !census.unready.is_empty() => unready,
-                    _ if !census.missing.is_empty() => missing,
+                    _ if !groups.unready.is_empty() => unready,
+                    _ if !groups.missing.is_empty() => missing,
                     _ => leaving,
                 };
                 assert_eq!(found, expected, "{what}, CPU: {is_cpu}");

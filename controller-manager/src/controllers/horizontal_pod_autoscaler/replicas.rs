@@ -73,7 +73,7 @@ impl<'a> ScaleTarget<'a> {
         container: Option<&str>,
         wanted: i32,
     ) -> Result<UtilizationResult, String> {
-        let (census, values) = self.usable_samples(samples, resource == "cpu")?;
+        let (groups, values) = self.usable_samples(samples, resource == "cpu")?;
         let requests = self.requests.get(resource, container)?;
         let (ratio, percent, average) = utilization(&values, requests, wanted)?;
         // Assume that it uses its full request, or the target if that is higher.
@@ -82,7 +82,7 @@ impl<'a> ScaleTarget<'a> {
             request.saturating_mul(i64::from(wanted.max(100))) / 100
         };
         let again = |values: &PodValues<'_>| Ok(utilization(values, requests, wanted)?.0);
-        let replicas = self.replicas_for_ratio(ratio, &census, values, full, again)?;
+        let replicas = self.replicas_for_ratio(ratio, &groups, values, full, again)?;
         Ok(UtilizationResult {
             replicas,
             percent,
@@ -92,10 +92,10 @@ impl<'a> ScaleTarget<'a> {
 
     /// For a per-pod average target, in milli-units.
     pub(crate) fn by_average(&self, samples: &'a PodSamples, is_cpu: bool, wanted: i64) -> Result<UsageResult, String> {
-        let (census, values) = self.usable_samples(samples, is_cpu)?;
+        let (groups, values) = self.usable_samples(samples, is_cpu)?;
         let (ratio, average) = usage(&values, wanted);
         let again = |values: &PodValues<'_>| Ok(usage(values, wanted).0);
-        let replicas = self.replicas_for_ratio(ratio, &census, values, |_| wanted, again)?;
+        let replicas = self.replicas_for_ratio(ratio, &groups, values, |_| wanted, again)?;
         Ok(UsageResult { replicas, average })
     }
 
@@ -129,41 +129,41 @@ impl<'a> ScaleTarget<'a> {
         if self.pods.is_empty() {
             return Err("no pods returned by selector while calculating replica count".to_owned());
         }
-        let census = PodGroups::classify(self.pods, samples, is_cpu, self.startup, self.now);
+        let groups = PodGroups::classify(self.pods, samples, is_cpu, self.startup, self.now);
         let mut values: PodValues<'a> = samples.iter().map(|(pod, sample)| (&**pod, sample.value)).collect();
-        for pod in census.leaving.iter().chain(&census.unready) {
+        for pod in groups.leaving.iter().chain(&groups.unready) {
             values.remove(pod);
         }
         if values.is_empty() {
             return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
         }
-        Ok((census, values))
+        Ok((groups, values))
     }
 
     /// The replicas for a measured ratio. `full` is the value assumed for a pod without a sample when scaling down.
     fn replicas_for_ratio(
         &self,
         ratio: f64,
-        census: &PodGroups<'a>,
+        groups: &PodGroups<'a>,
         mut values: PodValues<'a>,
         full: impl Fn(&str) -> i64,
         again: impl Fn(&PodValues<'_>) -> Result<f64, String>,
     ) -> Result<i32, String> {
-        let more_will_serve = !census.unready.is_empty() && ratio > 1.0;
-        if !more_will_serve && census.missing.is_empty() {
+        let more_will_serve = !groups.unready.is_empty() && ratio > 1.0;
+        if !more_will_serve && groups.missing.is_empty() {
             return Ok(if self.tolerances.contains(ratio) {
                 self.wanted
             } else {
-                round_up(ratio * census.ready as f64)
+                round_up(ratio * groups.ready as f64)
             });
         }
         if ratio < 1.0 {
-            values.extend(census.missing.iter().map(|pod| (*pod, full(pod))));
+            values.extend(groups.missing.iter().map(|pod| (*pod, full(pod))));
         } else if ratio > 1.0 {
-            values.extend(census.missing.iter().map(|pod| (*pod, 0)));
+            values.extend(groups.missing.iter().map(|pod| (*pod, 0)));
         }
         if more_will_serve {
-            values.extend(census.unready.iter().map(|pod| (*pod, 0)));
+            values.extend(groups.unready.iter().map(|pod| (*pod, 0)));
         }
         let corrected = again(&values)?;
         let turned = (ratio < 1.0 && corrected > 1.0) || (ratio > 1.0 && corrected < 1.0);
@@ -185,9 +185,9 @@ fn utilization(values: &PodValues<'_>, requests: &PodValues<'_>, wanted: i32) ->
     let mut used = 0i64;
     let mut requested = 0i64;
     let mut pods = 0i64;
-    for (pod, figure) in values {
+    for (pod, value) in values {
         if let Some(request) = requests.get(pod) {
-            used = used.saturating_add(*figure);
+            used = used.saturating_add(*value);
             requested = requested.saturating_add(*request);
             pods += 1;
         }
@@ -201,7 +201,7 @@ fn utilization(values: &PodValues<'_>, requests: &PodValues<'_>, wanted: i32) ->
 
 /// Ratio to the target, and the average. `values` is not empty.
 fn usage(values: &PodValues<'_>, wanted: i64) -> (f64, i64) {
-    let used = values.values().fold(0i64, |sum, figure| sum.saturating_add(*figure));
+    let used = values.values().fold(0i64, |sum, value| sum.saturating_add(*value));
     let average = used / (values.len().max(1) as i64);
     (average as f64 / wanted as f64, average)
 }

@@ -105,8 +105,8 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<CachedPod>], lost: &PodFailureTimes, n
             manage_pods(&mut plan, &spec, &seen, now);
         }
     }
-    let going: HashSet<&str> = plan.delete.iter().map(|pod| pod.uid()).collect();
-    let stay = || seen.active.iter().filter(|pod| !going.contains(pod.uid()));
+    let deleting: HashSet<&str> = plan.delete.iter().map(|pod| pod.uid()).collect();
+    let stay = || seen.active.iter().filter(|pod| !deleting.contains(pod.uid()));
     let number = |count: usize| Some(i32::try_from(count).unwrap_or(i32::MAX));
     plan.status.active = number(stay().count() + plan.create.len());
     plan.status.ready = number(stay().filter(|pod| pods::is_ready(pod)).count());

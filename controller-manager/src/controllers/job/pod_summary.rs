@@ -261,10 +261,10 @@ pub(crate) fn finish_time(pod: &CachedPod) -> Timestamp {
 
 /// The number of failures since the last success, including deleted pods, and the time of the latest.
 fn recent_failures(pods: &[Arc<CachedPod>], lost: &PodFailureTimes) -> (i32, Option<Timestamp>) {
-    let ends = |phase: &'static str| pods.iter().filter(move |pod| pods::phase(pod) == phase);
-    let success = ends("Succeeded").map(|pod| finish_time(pod)).max();
+    let in_phase = |phase: &'static str| pods.iter().filter(move |pod| pods::phase(pod) == phase);
+    let success = in_phase("Succeeded").map(|pod| finish_time(pod)).max();
     let mut failures = lost.clone();
-    failures.extend(ends("Failed").map(|pod| (pod.uid().to_owned(), finish_time(pod))));
+    failures.extend(in_phase("Failed").map(|pod| (pod.uid().to_owned(), finish_time(pod))));
     failures.retain(|_, end| success.is_none_or(|success| *end > success));
     (
         i32::try_from(failures.len()).unwrap_or(i32::MAX),

@@ -347,23 +347,23 @@ impl ServiceLbController {
         let Some(service) = services.iter().find(|service| service.key() == key) else {
             return Ok(Action::Done);
         };
-        let tell = |kind, reason, message: &str| self.events.event(&**service, kind, reason, message);
+        let record_event = |kind, reason, message: &str| self.events.event(&**service, kind, reason, message);
         let operation = || format!("update the status of Service {key}");
         match self.plan(service, &services) {
             None => {}
             Some(LoadBalancerChange::Wait(why)) => {
                 let message = format!("Error syncing load balancer: {why}");
-                tell(EventType::Warning, "SyncLoadBalancerFailed", &message);
+                record_event(EventType::Warning, "SyncLoadBalancerFailed", &message);
             }
             Some(LoadBalancerChange::Assign(written)) => {
-                tell(EventType::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
+                record_event(EventType::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
                 api.update_status(&written).await.map_err(Error::client(operation()))?;
-                tell(EventType::Normal, "EnsuredLoadBalancer", "Ensured load balancer");
+                record_event(EventType::Normal, "EnsuredLoadBalancer", "Ensured load balancer");
             }
             Some(LoadBalancerChange::Release(written)) => {
-                tell(EventType::Normal, "DeletingLoadBalancer", "Deleting load balancer");
+                record_event(EventType::Normal, "DeletingLoadBalancer", "Deleting load balancer");
                 api.update_status(&written).await.map_err(Error::client(operation()))?;
-                tell(EventType::Normal, "DeletedLoadBalancer", "Deleted load balancer");
+                record_event(EventType::Normal, "DeletedLoadBalancer", "Deleted load balancer");
             }
         }
         Ok(Action::Done)

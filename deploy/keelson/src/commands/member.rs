@@ -88,12 +88,12 @@ fn removal_advice(running: usize, members: usize) -> &'static str {
 /// Finds a member by name or address.
 fn find_member<'a>(membership: &'a pb::MembersReply, name: &str) -> Result<&'a pb::Member> {
     let is_meant = |member: &&pb::Member| member.name == name || member.address == name;
-    let meant: Vec<_> = membership.members.iter().filter(is_meant).collect();
+    let matching: Vec<_> = membership.members.iter().filter(is_meant).collect();
     ensure!(
-        membership.members.len() > 1 || meant.is_empty(),
+        membership.members.len() > 1 || matching.is_empty(),
         "cannot remove {name}: it is the only member and holds all the data"
     );
-    match meant.as_slice() {
+    match matching.as_slice() {
         [member] => Ok(*member),
         [] => {
             let names: Vec<_> = membership.members.iter().map(|member| member.name.as_str()).collect();

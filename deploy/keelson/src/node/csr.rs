@@ -153,7 +153,7 @@ async fn request_certificate(api: &ApiClient, node: &str, wanted: &CsrParams<'_>
         .await
         .with_context(|| format!("cannot request a certificate for {}", wanted.user))?;
     let name = created["metadata"]["name"].as_str().unwrap_or_default();
-    let (start, mut is_told) = (Instant::now(), false);
+    let (start, mut has_logged) = (Instant::now(), false);
     loop {
         let response = api.get(&format!("{CSR_PATH}/{name}")).await?;
         if let Some(certificate) = issued_certificate(&response)? {
@@ -167,11 +167,11 @@ async fn request_certificate(api: &ApiClient, node: &str, wanted: &CsrParams<'_>
                 "timed out waiting for CertificateSigningRequest {name} to be signed; is kube-controller-manager running?"
             );
         }
-        if start.elapsed() > PENDING_NOTICE_DELAY && !is_told {
+        if start.elapsed() > PENDING_NOTICE_DELAY && !has_logged {
             output::line(format_args!(
                 "waiting for a certificate; if it is not approved automatically, run: kubectl certificate approve {name}"
             ));
-            is_told = true;
+            has_logged = true;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn server_address_is_normalized() {
-        for (typed, meant) in [
+        for (typed, expected) in [
             ("10.0.0.1", "10.0.0.1:6443"),
             ("10.0.0.1:443", "10.0.0.1:443"),
             ("https://10.0.0.1:6443/", "10.0.0.1:6443"),
@@ -279,7 +279,7 @@ mod tests {
             ("[fd00::1]:7000", "[fd00::1]:7000"),
             ("one.example ", "one.example:6443"),
         ] {
-            assert_eq!(with_port(typed), meant);
+            assert_eq!(with_port(typed), expected);
         }
     }
 

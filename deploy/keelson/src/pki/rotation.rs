@@ -231,7 +231,7 @@ mod tests {
                 .iter()
                 .all(|(name, text)| old[name] == *text && new[name] != *text)
         );
-        for (stage, signs, authorities, tokens) in [
+        for (stage, signer, authorities, tokens) in [
             (RotationStage::Introduce, &old, vec![&old, &new], vec![&old, &new]),
             (RotationStage::Sign, &new, vec![&new, &old], vec![&new, &old]),
             (RotationStage::Retire, &new, vec![&new], vec![&new, &old]),
@@ -244,13 +244,13 @@ mod tests {
             for name in ["ca", "front-proxy-ca"] {
                 assert_eq!(
                     files[&format!("{name}.key")],
-                    signs[&format!("{name}.key")],
+                    signer[&format!("{name}.key")],
                     "{stage:?}"
                 );
                 let certificate = format!("{name}.crt");
                 assert_eq!(files[&certificate], all(&authorities, &certificate), "{stage:?}");
             }
-            assert_eq!(files["sa.key"], signs["sa.key"], "{stage:?}");
+            assert_eq!(files["sa.key"], signer["sa.key"], "{stage:?}");
             assert_eq!(files["sa.pub"], all(&tokens, "sa.pub"), "{stage:?}");
         }
     }

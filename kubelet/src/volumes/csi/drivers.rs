@@ -271,8 +271,9 @@ impl CsiDriverRegistry {
     /// Removes drivers whose socket is gone, and returns the rest for the CSINode.
     fn prune(&self, registrations: &BTreeMap<PluginSocketId, RegistrationOutcome>) -> Vec<CSINodeDriver> {
         let is_here = |name: &str| {
-            registrations.values()
-                .any(|registrations| matches!(registrations, RegistrationOutcome::Driver(driver_name, _) if driver_name == name))
+            registrations
+                .values()
+                .any(|outcome| matches!(outcome, RegistrationOutcome::Driver(driver_name, _) if driver_name == name))
         };
         let mut all = self.0.lock();
         all.retain(|name, _| is_here(name));

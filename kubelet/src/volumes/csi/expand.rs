@@ -41,7 +41,7 @@ impl CsiVolumes {
         let driver = self.driver(&wanted.driver)?;
         if driver.has_capability(NodeCapability::ExpandVolume) {
             let staging = self.staging_path(&wanted.driver, &wanted.handle);
-            let _turn = self.volume_locks.acquire(staging.clone()).await;
+            let _lock = self.volume_locks.acquire(staging.clone()).await;
             let bytes = api::quantity::Quantity::parse(&size.0).map_or(0, |size| size.as_i64());
             let request = NodeExpandVolumeRequest {
                 volume_id: wanted.handle.clone(),

@@ -153,7 +153,7 @@ impl CsiVolumes {
         }
         let driver = self.driver(&wanted.driver)?;
         let staging = self.staging_path(&wanted.driver, &wanted.handle);
-        let _turn = self.volume_locks.acquire(staging.clone()).await;
+        let _lock = self.volume_locks.acquire(staging.clone()).await;
         // A pod may use one PVC as two volumes.
         if self.published.lock().get(&target) == Some(&false) {
             return Ok(target);
@@ -272,7 +272,7 @@ impl CsiVolumes {
         for (volume_dir, record) in blocking(move || Ok(records::list(&directory))).await? {
             let driver = self.driver(&record.driver_name)?;
             let staging = self.staging_path(&record.driver_name, &record.volume_handle);
-            let _turn = self.volume_locks.acquire(staging.clone()).await;
+            let _lock = self.volume_locks.acquire(staging.clone()).await;
             let target = volume_dir.join("mount");
             let request = NodeUnpublishVolumeRequest {
                 volume_id: record.volume_handle.clone(),

@@ -109,7 +109,7 @@ impl CsiVolumes {
     }
 
     async fn retry(&self, directory: PathBuf, record: &CsiVolumeRecord) -> Result<(), VolumeError> {
-        let _turn = self
+        let _lock = self
             .volume_locks
             .acquire(self.staging_path(&record.driver_name, &record.volume_handle))
             .await;

@@ -111,7 +111,7 @@ impl NodeVolumes {
             self.chap_settings(pod, &spec).await?,
             attachment::is_read_only_san(&spec),
         );
-        let (device, _turn) = blocking(move || {
+        let (device, _lock) = blocking(move || {
             let device = lun.connect(&chap)?;
             if is_read_only {
                 scsi::set_read_only(&device)?;
@@ -157,7 +157,7 @@ impl NodeVolumes {
         for (name, lun) in blocking(move || Ok(records(&directory))).await? {
             let lock = self.directory_locks.acquire(lun.lock_key(&name)).await;
             let (root, directory, volume) = (self.root.clone(), self.pod_directory(uid), name.clone());
-            let (is_last, _turn) = blocking(move || {
+            let (is_last, _lock) = blocking(move || {
                 // This also ends copies of the mount in other mount namespaces. If it fails, the device is found busy.
                 let _ = std::fs::remove_dir(directory.join("volumes").join(bind::KIND).join(&volume));
                 let is_last = recorded_volumes(&root).iter().filter(|it| **it == volume).count() == 1;

@@ -407,8 +407,8 @@ impl Simulation {
             let cpu: Vec<i64> = here.map(|(pod, _)| pod.requests.milli_cpu).collect();
             assert!(cpu.iter().sum::<i64>() <= 4000 && cpu.len() <= 6, "{name} has {cpu:?}");
         }
-        for (hermit, host) in &placed {
-            let spec = self.server.pods[&hermit.key.name].spec.as_ref();
+        for (exclusive, host) in &placed {
+            let spec = self.server.pods[&exclusive.key.name].spec.as_ref();
             let anti = spec.and_then(|spec| spec.affinity.as_ref()?.pod_anti_affinity.as_ref());
             let terms = anti.and_then(|anti| anti.required_during_scheduling_ignored_during_execution.as_ref());
             for term in terms.into_iter().flatten() {
@@ -418,10 +418,10 @@ impl Simulation {
                     .and_then(|it| it.match_labels.as_ref()?.get("app"));
                 let domain = |node: &Node| node.labels().get(&term.topology_key).cloned();
                 let bothers = |(pod, node): &&(&PodInfo, &Node)| {
-                    pod.key != hermit.key && pod.labels().get("app") == app && domain(node) == domain(host)
+                    pod.key != exclusive.key && pod.labels().get("app") == app && domain(node) == domain(host)
                 };
                 let bother = placed.iter().find(bothers).map(|(pod, node)| (&pod.key, node.name()));
-                assert_eq!(bother, None, "{} on {} is not alone", hermit.key, host.name());
+                assert_eq!(bother, None, "{} on {} is not alone", exclusive.key, host.name());
             }
         }
         for app in APPS {

@@ -51,7 +51,7 @@ impl<T> SimulatedWatch<T> {
             .cloned()
             .collect();
         let gone = gone.into_iter().map(|name| (name, None));
-        let is_news = |(name, object): &(String, Arc<T>)| {
+        let is_changed = |(name, object): &(String, Arc<T>)| {
             replaced
                 || self
                     .delivered
@@ -60,7 +60,7 @@ impl<T> SimulatedWatch<T> {
         };
         let all = all
             .into_iter()
-            .filter(is_news)
+            .filter(is_changed)
             .map(|(name, object)| (name, Some(object)));
         let events: Vec<_> = gone.chain(all).collect();
         events
