@@ -33,7 +33,7 @@ pub(super) enum EgressRoute {
     /// To the host in the request.
     Direct,
     /// Through an HTTP proxy, unless the host is excluded.
-    Proxied(Arc<WebProxy>),
+    ViaProxy(Arc<WebProxy>),
     /// To a user-chosen host, but never to a host-local address.
     Proxied,
     /// To this Service, regardless of the host in the request.
@@ -102,7 +102,7 @@ impl EgressConnector {
         let host = uri.host().unwrap_or("").trim_start_matches('[').trim_end_matches(']');
         let port = uri.port_u16().unwrap_or(if tls { 443 } else { 80 });
         let proxy = match &self.route {
-            EgressRoute::Proxied(proxy) if tls && proxy.is_for(host, port) => Some(proxy),
+            EgressRoute::ViaProxy(proxy) if tls && proxy.is_for(host, port) => Some(proxy),
             _ => None,
         };
         let mut stream = match proxy {

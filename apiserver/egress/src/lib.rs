@@ -187,7 +187,7 @@ impl Egress {
 
     fn connector(&self, route: EgressRoute, config: Arc<ClientConfig>) -> EgressConnector {
         let class = match route {
-            EgressRoute::Direct | EgressRoute::Proxied(_) => self.url_class,
+            EgressRoute::Direct | EgressRoute::ViaProxy(_) => self.url_class,
             EgressRoute::Proxied | EgressRoute::Service(_) | EgressRoute::Grpc => Some(TrafficClass::Cluster),
             EgressRoute::Address(_) => None,
         };
@@ -226,7 +226,7 @@ impl Egress {
                 if base.host().is_none() {
                     return Err(TargetError::Url(url.clone()));
                 }
-                let route = self.proxy.clone().map_or(EgressRoute::Direct, EgressRoute::Proxied);
+                let route = self.proxy.clone().map_or(EgressRoute::Direct, EgressRoute::ViaProxy);
                 Ok(EgressClient::new(base, self.connector(route, config)))
             }
             Destination::Service(service, path) => {

@@ -16,7 +16,7 @@ use store::Store;
 use types::access::{AuthorizationDecision, Authorizer, RequestAttributes, UserInfo};
 use types::errors::forbidden;
 use types::options::WriteOptions;
-use types::{meta, text};
+use types::meta;
 
 pub mod admission;
 pub mod apply;

@@ -17,7 +17,7 @@ use crate::partial::{self, SkipRule};
 
 /// The pod fields that a binding neither reads nor changes: managed fields, and all of the spec except the node name
 /// and scheduling gates.
-const SKIPPED_POD_FIELDS: &[(u32, SkipRule)] = &[(1, SkipRule::These(&[17])), (2, SkipRule::AllBut(&[10, 38]))];
+const SKIPPED_POD_FIELDS: &[(u32, SkipRule)] = &[(1, SkipRule::Fields(&[17])), (2, SkipRule::AllBut(&[10, 38]))];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BindingTarget {
