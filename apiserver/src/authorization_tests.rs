@@ -43,7 +43,7 @@ use types::access::{Authenticator, AuthorizationDecision, Authorizer, Credential
 #[derive(Default)]
 struct AccessRecord {
     touched: AtomicBool,
-    asked: AtomicUsize,
+    checks: AtomicUsize,
 }
 
 struct Tripwire(Arc<AccessRecord>);
@@ -84,7 +84,7 @@ impl Store for Tripwire {
 #[async_trait]
 impl Authorizer for Tripwire {
     async fn authorize(&self, _: &UserInfo, _: &RequestAttributes) -> AuthorizationDecision {
-        self.0.asked.fetch_add(1, Ordering::SeqCst);
+        self.0.checks.fetch_add(1, Ordering::SeqCst);
         AuthorizationDecision::NoOpinion("never".into())
     }
 }
@@ -250,7 +250,7 @@ impl InMemoryServer {
             "{what} got past the authorizer"
         );
         assert!(
-            self.seen.asked.swap(0, Ordering::SeqCst) > 0,
+            self.seen.checks.swap(0, Ordering::SeqCst) > 0,
             "{what}: nobody was asked"
         );
     }
@@ -311,8 +311,8 @@ fn every_resource_verb_and_subresource_over_rest() {
             "" => format!("/api/{}", info.version),
             group => format!("/apis/{group}/{}", info.version),
         };
-        let place = if info.namespaced { "/namespaces/a" } else { "" };
-        let collection = format!("{root}{place}/{}", info.resource);
+        let namespace_path = if info.namespaced { "/namespaces/a" } else { "" };
+        let collection = format!("{root}{namespace_path}/{}", info.resource);
         let mut paths = vec![
             collection.clone(),
             format!("{collection}/x"),
@@ -551,7 +551,7 @@ fn rest_and_grpc_serve_the_same_requests() {
             // A Namespace's namespace is its own name.
             let own = (info.resource == "namespaces").then_some("x");
             for namespace in ["", "a"].into_iter().chain(own) {
-                let asked = DualRequest {
+                let request = DualRequest {
                     verb,
                     info,
                     namespace,
@@ -559,9 +559,9 @@ fn rest_and_grpc_serve_the_same_requests() {
                     subresource,
                 };
                 let what = format!("{verb} {}/{subresource} {name:?} in {namespace:?}", info.resource);
-                let code = server.send_over(&mut rest, asked.over_rest());
+                let code = server.send_over(&mut rest, request.over_rest());
                 let is_served = !matches!(code, 404 | 405);
-                let grpc = server.runtime.block_on(asked.over_grpc(&mut client));
+                let grpc = server.runtime.block_on(request.over_grpc(&mut client));
                 let is_called = !matches!(grpc, tonic::Code::NotFound | tonic::Code::Unimplemented);
                 let streams = registry::served::is_stream(subresource);
                 // Cluster-scoped resources can be listed in a namespace; the result is empty.

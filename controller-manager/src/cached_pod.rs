@@ -143,8 +143,8 @@ fn claims(pod: &str, spec: &PodSpec) -> Box<[PodVolumeClaim]> {
 fn finished_at(containers: &[ContainerStatus]) -> Option<Timestamp> {
     let end =
         |container: &ContainerStatus| Some(container.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref()?.0);
-    let ends: Option<Vec<_>> = containers.iter().map(end).collect();
-    ends?.into_iter().max()
+    let finish_times: Option<Vec<_>> = containers.iter().map(end).collect();
+    finish_times?.into_iter().max()
 }
 
 fn without_metadata(message: &[u8]) -> Result<Box<[u8]>, &'static str> {
@@ -225,7 +225,7 @@ mod tests {
             json!({"name": name, "image": "i", "imageID": "x", "ready": false, "restartCount": restarts,
                 "state": {"terminated": {"exitCode": 1, "finishedAt": end}}})
         };
-        let given = json!({
+        let pod = json!({
             "metadata": {"name": "p", "labels": {"a": "b"}},
             "spec": {
                 "nodeName": "n", "hostname": "h", "subdomain": "s", "imagePullSecrets": [{"name": "pull"}],
@@ -248,7 +248,7 @@ mod tests {
                 "containerStatuses": [status("c", 2, "2026-01-02T00:00:00Z"), status("d", 1, "2026-01-01T00:00:00Z")],
             },
         });
-        Pod::from_value(given).unwrap()
+        Pod::from_value(pod).unwrap()
     }
 
     #[test]

@@ -15,7 +15,7 @@ use reachability::UnreachableNodes;
 use sha2::{Digest as _, Sha256};
 
 use crate::frontend::ProxyProtocolVersion;
-use crate::services::ServicePortRef;
+use crate::services::{PortSelector, ServicePortRef};
 
 /// How long an endpoint is ejected after a failed connection.
 const CONNECT_FAILURE_EJECTION: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ pub struct ServiceEndpoints {
     /// Whether they use HTTP/2.
     pub is_http2: bool,
     /// The PROXY protocol version for passthrough connections.
-    pub told: Option<ProxyProtocolVersion>,
+    pub proxy_protocol: Option<ProxyProtocolVersion>,
     /// Why the Service port cannot be used.
     pub error: Option<String>,
     /// Endpoints that are left out because their node is unreachable.
@@ -84,7 +84,7 @@ impl ServiceEndpoints {
         service: &Service,
         slices: &[Arc<EndpointSlice>],
         port: &ServicePortRef,
-        place: &NodeTopology,
+        topology: &NodeTopology,
         unreachable: &UnreachableNodes,
     ) -> Result<Self, String> {
         let wanted = find_service_port(service, port)?;
@@ -113,8 +113,8 @@ impl ServiceEndpoints {
                     is_ready,
                     is_serving: conditions.and_then(|all| all.serving).unwrap_or(is_ready),
                     is_near: match (nodes, zones) {
-                        (Some(nodes), _) => Some(nodes.iter().any(|node| node.name == place.node)),
-                        (None, Some(zones)) => Some(zones.iter().any(|zone| zone.name == place.zone)),
+                        (Some(nodes), _) => Some(nodes.iter().any(|node| node.name == topology.node)),
+                        (None, Some(zones)) => Some(zones.iter().any(|zone| zone.name == topology.zone)),
                         (None, None) => None,
                     },
                 })
@@ -129,7 +129,7 @@ impl ServiceEndpoints {
                 .app_protocol
                 .as_deref()
                 .is_some_and(|name| HTTP2_APP_PROTOCOLS.contains(&name)),
-            told: service
+            proxy_protocol: service
                 .annotations()
                 .get(PROXY_PROTOCOL_ANNOTATION)
                 .and_then(|text| ProxyProtocolVersion::parse(text)),
@@ -150,14 +150,14 @@ impl ServiceEndpoints {
             avoided,
             candidates: Arc::clone(&self.candidates),
             is_http2: self.is_http2,
-            told: self.told,
+            proxy_protocol: self.proxy_protocol,
             next: AtomicUsize::new(self.next.load(Ordering::Relaxed)),
             ..Self::default()
         })
     }
 
-    /// Up to `most` distinct endpoints in round-robin order, with ejected ones last.
-    pub(crate) fn choose(&self, resting: &OutlierEjection, most: usize) -> Vec<SocketAddr> {
+    /// Up to `limit` distinct endpoints in round-robin order, with ejected ones last.
+    pub(crate) fn choose(&self, ejection: &OutlierEjection, limit: usize) -> Vec<SocketAddr> {
         let count = self.all.len();
         if count == 0 {
             return Vec::new();
@@ -165,10 +165,10 @@ impl ServiceEndpoints {
         let first = self.next.fetch_add(1, Ordering::Relaxed) % count;
         let (later, now) = self.all.split_at(first);
         // Take extra endpoints, to make up for those that may be ejected.
-        let wanted = most.saturating_add(resting.count.load(Ordering::Relaxed));
+        let wanted = limit.saturating_add(ejection.count.load(Ordering::Relaxed));
         let mut chosen: Vec<SocketAddr> = now.iter().chain(later).take(wanted).copied().collect();
-        resting.sort_ejected_last(&mut chosen);
-        chosen.truncate(most);
+        ejection.sort_ejected_last(&mut chosen);
+        chosen.truncate(limit);
         chosen
     }
 
@@ -239,15 +239,13 @@ pub(crate) fn find_service_port<'a>(service: &'a Service, port: &ServicePortRef)
     if spec.type_.as_deref() == Some("ExternalName") {
         return Err("a service of type ExternalName can only be the backend of an Ingress, with allow-external-name-services in the ConfigMap kube-system/gateway-nginx".to_owned());
     }
-    let matching = spec.ports.iter().flatten().filter(|one| match &port.port {
-        Ok(number) => one.port == *number,
-        Err(name) => name.is_empty() || one.name.as_ref() == Some(name),
-    });
+    let matching = spec.ports.iter().flatten().filter(|listed| port.port.matches(listed));
     let protocol = if port.is_udp { "UDP" } else { "TCP" };
     let wanted = matching.min_by_key(|one| one.protocol.as_deref().unwrap_or("TCP") != protocol);
     wanted.ok_or_else(|| match &port.port {
-        Ok(number) => format!("the service has no port {number}"),
-        Err(name) => format!("the service has no port named {name}"),
+        PortSelector::Number(number) => format!("the service has no port {number}"),
+        PortSelector::Name(name) => format!("the service has no port named {name}"),
+        PortSelector::First => "the service has no ports".to_owned(),
     })
 }
 
@@ -268,17 +266,19 @@ struct EndpointFailures {
 
 impl OutlierEjection {
     pub(crate) fn record_connect_failure(&self, endpoint: SocketAddr) {
-        self.update(endpoint, |trouble, now| trouble.until = now + CONNECT_FAILURE_EJECTION);
+        self.update(endpoint, |failures, now| {
+            failures.until = now + CONNECT_FAILURE_EJECTION
+        });
     }
 
     /// Records a response, which may be an error.
     pub(crate) fn record_response(&self, endpoint: SocketAddr, is_error: bool) {
         if is_error {
-            self.update(endpoint, |trouble, now| {
-                trouble.errors += 1;
-                if trouble.errors >= MAX_CONSECUTIVE_ERRORS {
-                    trouble.errors = 0;
-                    trouble.until = now + ERROR_EJECTION;
+            self.update(endpoint, |failures, now| {
+                failures.errors += 1;
+                if failures.errors >= MAX_CONSECUTIVE_ERRORS {
+                    failures.errors = 0;
+                    failures.until = now + ERROR_EJECTION;
                 }
             });
         } else if self.count.load(Ordering::Relaxed) > 0 {
@@ -291,21 +291,21 @@ impl OutlierEjection {
     fn update(&self, endpoint: SocketAddr, change: impl FnOnce(&mut EndpointFailures, Instant)) {
         let now = Instant::now();
         let mut all = self.all.lock();
-        all.retain(|_, trouble| trouble.until > now || now.duration_since(trouble.last) < ERROR_WINDOW);
-        let trouble = all.entry(endpoint).or_insert(EndpointFailures {
+        all.retain(|_, failures| failures.until > now || now.duration_since(failures.last) < ERROR_WINDOW);
+        let failures = all.entry(endpoint).or_insert(EndpointFailures {
             errors: 0,
             last: now,
             until: now,
         });
-        trouble.last = now;
-        change(trouble, now);
+        failures.last = now;
+        change(failures, now);
         self.count.store(all.len(), Ordering::Relaxed);
     }
 
     fn sort_ejected_last(&self, endpoints: &mut [SocketAddr]) {
         if self.count.load(Ordering::Relaxed) > 0 {
             let (all, now) = (self.all.lock(), Instant::now());
-            endpoints.sort_by_key(|endpoint| all.get(endpoint).is_some_and(|trouble| trouble.until > now));
+            endpoints.sort_by_key(|endpoint| all.get(endpoint).is_some_and(|failures| failures.until > now));
         }
     }
 }
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn tcp(port: Result<i32, String>) -> ServicePortRef {
+    fn tcp(port: PortSelector) -> ServicePortRef {
         ServicePortRef::tcp(api::ObjectKey::new("shop", "web"), port)
     }
 
@@ -328,9 +328,9 @@ mod tests {
     fn resolve(
         slices: &[Arc<EndpointSlice>],
         port: &ServicePortRef,
-        place: &NodeTopology,
+        topology: &NodeTopology,
     ) -> Result<ServiceEndpoints, String> {
-        ServiceEndpoints::resolve(&service(), slices, port, place, &UnreachableNodes::default())
+        ServiceEndpoints::resolve(&service(), slices, port, topology, &UnreachableNodes::default())
     }
 
     fn slice(conditions: [serde_json::Value; 2]) -> Arc<EndpointSlice> {
@@ -353,7 +353,12 @@ mod tests {
             ([gone.clone(), leaving], &["10.0.0.1:8080"]),
             ([gone.clone(), gone], &[]),
         ] {
-            let backend = resolve(&[slice(conditions)], &tcp(Ok(80)), &NodeTopology::default()).unwrap();
+            let backend = resolve(
+                &[slice(conditions)],
+                &tcp(PortSelector::Number(80)),
+                &NodeTopology::default(),
+            )
+            .unwrap();
             let found: Vec<String> = backend.all.iter().map(ToString::to_string).collect();
             assert_eq!(found, expected);
         }
@@ -362,30 +367,40 @@ mod tests {
     #[test]
     fn a_port_is_found_by_number_or_name() {
         let all = [slice([json!({}), json!({})])];
-        let named = resolve(&all, &tcp(Err("rpc".to_owned())), &NodeTopology::default()).unwrap();
+        let named = resolve(
+            &all,
+            &tcp(PortSelector::Name("rpc".to_owned())),
+            &NodeTopology::default(),
+        )
+        .unwrap();
         assert!(named.is_http2 && named.all[0].port() == 9000);
-        let missing = resolve(&all, &tcp(Ok(81)), &NodeTopology::default()).unwrap_err();
+        let missing = resolve(&all, &tcp(PortSelector::Number(81)), &NodeTopology::default()).unwrap_err();
         assert_eq!(missing, "the service has no port 81");
     }
 
     #[test]
     fn round_robin_puts_ejected_endpoints_last() {
-        let backend = resolve(&[slice([json!({}), json!({})])], &tcp(Ok(80)), &NodeTopology::default()).unwrap();
-        let resting = OutlierEjection::default();
-        let (first, second) = (backend.choose(&resting, 3), backend.choose(&resting, 3));
+        let backend = resolve(
+            &[slice([json!({}), json!({})])],
+            &tcp(PortSelector::Number(80)),
+            &NodeTopology::default(),
+        )
+        .unwrap();
+        let ejection = OutlierEjection::default();
+        let (first, second) = (backend.choose(&ejection, 3), backend.choose(&ejection, 3));
         assert_eq!((first[0], first[1]), (second[1], second[0]));
-        resting.record_connect_failure(first[0]);
-        assert!((0..4).all(|_| backend.choose(&resting, 3)[1] == first[0]));
-        assert!((0..4).all(|_| backend.choose(&resting, 1) == [first[1]]));
-        resting.record_response(first[0], false);
-        assert!((0..4).any(|_| backend.choose(&resting, 3)[0] == first[0]));
+        ejection.record_connect_failure(first[0]);
+        assert!((0..4).all(|_| backend.choose(&ejection, 3)[1] == first[0]));
+        assert!((0..4).all(|_| backend.choose(&ejection, 1) == [first[1]]));
+        ejection.record_response(first[0], false);
+        assert!((0..4).any(|_| backend.choose(&ejection, 3)[0] == first[0]));
         // A single error does not eject an endpoint, but consecutive errors do.
         for number in 1..=MAX_CONSECUTIVE_ERRORS {
-            let is_last = (0..4).all(|_| backend.choose(&resting, 3)[1] == first[0]);
+            let is_last = (0..4).all(|_| backend.choose(&ejection, 3)[1] == first[0]);
             assert!(!is_last, "after {} errors", number - 1);
-            resting.record_response(first[0], true);
+            ejection.record_response(first[0], true);
         }
-        assert!((0..4).all(|_| backend.choose(&resting, 3)[1] == first[0]));
+        assert!((0..4).all(|_| backend.choose(&ejection, 3)[1] == first[0]));
     }
 
     #[test]
@@ -398,7 +413,7 @@ mod tests {
         };
         let zone = |name: &str| json!({"forZones": [{"name": name}]});
         let node = |name: &str| json!({"forNodes": [{"name": name}], "forZones": [{"name": "here"}]});
-        let place = NodeTopology {
+        let topology = NodeTopology {
             node: "own".to_owned(),
             zone: "here".to_owned(),
         };
@@ -408,7 +423,7 @@ mod tests {
             ([zone("here"), json!({})], 2),
             ([node("own"), node("other")], 1),
         ] {
-            let found = resolve(&slice(hints.clone()), &tcp(Ok(80)), &place).unwrap();
+            let found = resolve(&slice(hints.clone()), &tcp(PortSelector::Number(80)), &topology).unwrap();
             assert_eq!(found.all.len(), expected, "{hints:?}");
         }
     }

@@ -206,7 +206,8 @@ async fn serve_until(config: Config, admin: TcpListener, shutdown: Shutdown) -> 
 
 fn health(daemon: &DaemonStatus, status: &RuleSyncStatus) -> HealthChecks {
     let mut health = daemon.checks(HealthScope::Advisory);
-    let (once, last) = (status.clone(), status.clone());
+    let once = status.clone();
+    let last = status.clone();
     health.add("rules", HealthScope::Ready, move || once.ready());
     health.add("sync", HealthScope::Live, move || last.last_sync_result());
     health
@@ -225,16 +226,17 @@ async fn serve_dns(
     if network.dns_addresses.is_empty() {
         return;
     }
-    let (synced, known) = watch::channel(false);
-    let (waiting, ends) = (caches.clone(), shutdown.clone());
+    let (synced, is_synced) = watch::channel(false);
+    let waiting = caches.clone();
+    let stop = shutdown.clone();
     daemon::tasks::spawn_critical("initial cache sync", async move {
-        if ends.run_until(waiting.synced()).await.is_some() {
+        if stop.run_until(waiting.synced()).await.is_some() {
             synced.send_replace(true);
             // Keep the sender alive for later readers.
             synced.closed().await;
         }
     });
-    let trouble = PlanLog::new("serve DNS", "check what else listens on port 53 of this node");
+    let plan_log = PlanLog::new("serve DNS", "check what else listens on port 53 of this node");
     while !shutdown.is_requested() {
         let serve = async {
             kernel.add_loopback_addresses(&network.dns_addresses).await?;
@@ -250,17 +252,17 @@ async fn serve_dns(
             let server = DnsServer {
                 zone,
                 directory: Arc::new(caches.clone()),
-                known: CacheSyncGate::new(known.clone()),
+                synced: CacheSyncGate::new(is_synced.clone()),
                 earlier: Some(caches.snapshot.clone()),
                 forwarder,
                 metrics: metrics.clone(),
             };
             tracing::info!(addresses = ?network.dns_addresses, domain = network.cluster_domain, "serving DNS");
-            trouble.succeeded();
+            plan_log.succeeded();
             server.run(bound, shutdown.clone()).await.context("serve")
         };
         if let Err(error) = serve.await {
-            trouble.failed(&format!("{error:#}"));
+            plan_log.failed(&format!("{error:#}"));
             shutdown.run_until(tokio::time::sleep(DNS_RETRY)).await;
         }
     }

@@ -55,7 +55,8 @@ pub(crate) fn boot_id() -> Vec<u8> {
 /// `None` before Linux 5.14.
 fn network_namespace_cookie() -> Option<[u8; 8]> {
     let socket = UnixDatagram::unbound().ok()?;
-    let (mut cookie, mut length) = ([0u8; 8], 8);
+    let mut cookie = [0u8; 8];
+    let mut length = 8;
     // SAFETY: the buffer is live and has the given length.
     let status = unsafe {
         libc::getsockopt(
@@ -168,13 +169,14 @@ pub(crate) async fn run_writer(
     shutdown: &Shutdown,
 ) {
     let Some(directory) = directory else { return };
-    let trouble = FailureLog::new(
+    let failure_log = FailureLog::new(
         "save the Services for the next start",
         "check the file system of /var/lib/kube-proxy",
     );
     loop {
         let is_last = shutdown.is_requested();
-        let (caches, path) = (caches.clone(), directory.join(FILE_NAME));
+        let caches = caches.clone();
+        let path = directory.join(FILE_NAME);
         let write = tokio::task::spawn_blocking(move || {
             let content = encode(
                 &caches.services.list(),
@@ -186,11 +188,11 @@ pub(crate) async fn run_writer(
         });
         let pause = match write.await.unwrap_or_else(|error| Err(error.into())) {
             Ok(size) => {
-                trouble.succeeded();
+                failure_log.succeeded();
                 Duration::from_secs(size / WRITE_BYTES_PER_SECOND).clamp(MIN_WRITE_INTERVAL, MAX_WRITE_INTERVAL)
             }
             Err(error) => {
-                trouble.failed(&error);
+                failure_log.failed(&error);
                 wakes.snapshot.notify_one();
                 MAX_WRITE_INTERVAL
             }

@@ -37,7 +37,7 @@ pub(crate) struct ApiServerClient {
     certificate_requests: LazyCache<PodCertificateRequest>,
     certificate_changes: watch::Sender<()>,
     /// The same objects, persisted across kubelet restarts.
-    remembered: Arc<ObjectCheckpoint>,
+    checkpoint: Arc<ObjectCheckpoint>,
     /// The checkpointed Services, tracked so that only changed ones are rewritten.
     remembered_services: Mutex<HashMap<ObjectKey, Arc<Service>>>,
 }
@@ -51,7 +51,7 @@ impl ApiServerClient {
         node: watch::Receiver<Arc<Node>>,
         volumes: watch::Sender<BTreeSet<String>>,
         recorder: EventRecorder,
-        remembered: Arc<ObjectCheckpoint>,
+        checkpoint: Arc<ObjectCheckpoint>,
         shutdown: &daemon::Shutdown,
     ) -> Arc<Self> {
         let certificate_changes = watch::Sender::default();
@@ -67,7 +67,7 @@ impl ApiServerClient {
             config_maps: ObjectCache::default(),
             secrets: ObjectCache::default(),
             classes: ObjectCache::default(),
-            remembered,
+            checkpoint,
             remembered_services: Mutex::default(),
         })
     }
@@ -89,7 +89,7 @@ impl ApiServerClient {
             Err(error) if error.is_not_found() => None,
             Err(error) if is_unavailable(&error) => {
                 if !answers.contains(&key)
-                    && let Some(object) = self.remembered.find(&key)
+                    && let Some(object) = self.checkpoint.find(&key)
                 {
                     answers.insert_stale(key.clone(), object);
                 }
@@ -101,9 +101,9 @@ impl ApiServerClient {
         };
         let size = object.as_ref().map_or(0, |object| object.encode().len());
         if answers.insert(key.clone(), object.clone(), size, Instant::now()) {
-            self.remembered.store(&key, object.as_deref());
+            self.checkpoint.store(&key, object.as_deref());
         } else {
-            self.remembered.remove::<K>(&key);
+            self.checkpoint.remove::<K>(&key);
         }
         Ok(object)
     }
@@ -117,15 +117,15 @@ impl ApiServerClient {
         let services = services
             .iter()
             .filter(|service| namespaces.contains(service.namespace()));
-        let known: HashMap<_, _> = services.map(|service| (service.key(), service.clone())).collect();
+        let by_key: HashMap<_, _> = services.map(|service| (service.key(), service.clone())).collect();
         let mut before = self.remembered_services.lock();
-        for (key, service) in &known {
+        for (key, service) in &by_key {
             if before.get(key).is_none_or(|before| !Arc::ptr_eq(before, service)) {
-                self.remembered.store(key, Some(service.as_ref()));
+                self.checkpoint.store(key, Some(service.as_ref()));
             }
         }
-        self.remembered.retain::<Service>(|key| known.contains_key(key));
-        *before = known;
+        self.checkpoint.retain::<Service>(|key| by_key.contains_key(key));
+        *before = by_key;
     }
 }
 
@@ -286,9 +286,9 @@ impl ClusterApi for ApiServerClient {
             .map(|driver| (driver.name.clone(), driver.node_id.clone()));
         let ids = serde_json::Value::Object(ids.map(|(name, id)| (name, id.into())).collect()).to_string();
         let written = match get_optional::<CSINode>(&self.client, node.name()).await? {
-            Some(mut known) => {
-                known.spec.drivers = drivers;
-                api.update(&known).await
+            Some(mut csi_node) => {
+                csi_node.spec.drivers = drivers;
+                api.update(&csi_node).await
             }
             None => {
                 let metadata = ObjectMeta {
@@ -315,22 +315,22 @@ impl ClusterApi for ApiServerClient {
     }
 
     async fn report_volumes_in_use(&self, names: BTreeSet<String>) -> Result<(), ClusterApiError> {
-        self.volumes.send_if_modified(|known| {
-            let is_news = *known != names;
-            known.clone_from(&names);
-            is_news
+        self.volumes.send_if_modified(|current| {
+            let has_changed = *current != names;
+            current.clone_from(&names);
+            has_changed
         });
         let mut node = self.node.clone();
-        let is_told = |node: &Arc<Node>| {
-            let told = node
+        let is_reported = |node: &Arc<Node>| {
+            let reported = node
                 .status
                 .iter()
                 .flat_map(|status| status.volumes_in_use.iter().flatten());
-            let told: BTreeSet<&String> = told.collect();
-            names.iter().all(|name| told.contains(name))
+            let reported: BTreeSet<&String> = reported.collect();
+            names.iter().all(|name| reported.contains(name))
         };
-        let told = tokio::time::timeout(STATUS_REPORT_TIMEOUT, node.wait_for(is_told)).await;
-        match told {
+        let reported = tokio::time::timeout(STATUS_REPORT_TIMEOUT, node.wait_for(is_reported)).await;
+        match reported {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ClusterApiError::Failed(
                 "the volume is not yet reported as in use in the node's status".into(),
@@ -394,7 +394,7 @@ impl ClusterApi for ApiServerClient {
         match self.client.api::<Pod>().update_statuses(&pods).await {
             Ok(answers) => answers
                 .into_iter()
-                .map(|answer| answer.map_err(|error| to_cluster_error(&error.into())))
+                .map(|result| result.map_err(|error| to_cluster_error(&error.into())))
                 .collect(),
             Err(error) => (0..count).map(|_| Err(to_cluster_error(&error))).collect(),
         }
@@ -419,7 +419,7 @@ impl ClusterApi for ApiServerClient {
     fn services(&self) -> Vec<Arc<Service>> {
         match self.services.has_synced() {
             true => self.services.list(),
-            false => self.remembered.all(),
+            false => self.checkpoint.all(),
         }
     }
 
@@ -451,15 +451,15 @@ impl ClusterApi for ApiServerClient {
         self.secrets.retain(|key| secrets.contains(key), now);
         if pods.is_empty() {
             self.remembered_services.lock().clear();
-            if let Err(error) = self.remembered.clear() {
+            if let Err(error) = self.checkpoint.clear() {
                 tracing::warn!(%error, "cannot clear the checkpointed objects of deleted pods");
             }
             return;
         }
         // The checkpoint may hold objects that have not been requested since the restart.
-        let remembered = &self.remembered;
-        remembered.retain::<ConfigMap>(|key| config_maps.contains(key) || self.config_maps.contains(key));
-        remembered.retain::<Secret>(|key| secrets.contains(key) || self.secrets.contains(key));
+        let checkpoint = &self.checkpoint;
+        checkpoint.retain::<ConfigMap>(|key| config_maps.contains(key) || self.config_maps.contains(key));
+        checkpoint.retain::<Secret>(|key| secrets.contains(key) || self.secrets.contains(key));
         self.checkpoint_services(pods);
     }
 

@@ -29,7 +29,7 @@ pub(crate) struct ApiPodSource {
     pub client: Client,
     pub services: Cache<Service>,
     /// The last observed Node.
-    pub known: watch::Receiver<Arc<Node>>,
+    pub observed_node: watch::Receiver<Arc<Node>>,
     pub pods: Arc<PodManager>,
     pub node: String,
     pub mirrors: Arc<MirrorPodManager>,
@@ -48,28 +48,28 @@ pub(crate) struct ApiPodSource {
     /// Whether readiness has been reported to systemd.
     pub is_ready: bool,
     /// The checkpoint from before this kubelet started.
-    pub remembered: Arc<ObjectCheckpoint>,
+    pub checkpoint: Arc<ObjectCheckpoint>,
 }
 
 impl ApiPodSource {
     /// Runs the API server's pods once the node is registered.
     pub(crate) async fn run(mut self) {
         // Service environment variables must be known before the first container starts.
-        let (mut node, services) = (self.known.clone(), self.services.clone());
+        let (mut node, services) = (self.observed_node.clone(), self.services.clone());
         let registered = async move { node.wait_for(|node| !node.uid().is_empty()).await.is_ok() };
-        let known = async move { tokio::join!(registered, services.synced()) };
-        tokio::pin!(known);
+        let synced = async move { tokio::join!(registered, services.synced()) };
+        tokio::pin!(synced);
         let mut earlier = Vec::new();
-        if tokio::time::timeout(CHECKPOINT_FALLBACK_DELAY, &mut known)
+        if tokio::time::timeout(CHECKPOINT_FALLBACK_DELAY, &mut synced)
             .await
             .is_err()
         {
-            earlier = resume_from_checkpoint(&self.remembered, &self.pods);
+            earlier = resume_from_checkpoint(&self.checkpoint, &self.pods);
             if !earlier.is_empty() && !self.is_ready {
                 daemon::notify::ready(&self.shutdown);
                 self.is_ready = true;
             }
-            if self.shutdown.run_until(known).await.is_none() {
+            if self.shutdown.run_until(synced).await.is_none() {
                 return;
             }
         }
@@ -101,11 +101,11 @@ impl ApiPodSource {
         tasks::spawn_critical("the node's volumes", looking_after);
         cache.synced().await;
         self.pods.mark_synced();
-        let is_there = |pod: &Pod| cache.get(&pod.key()).is_some_and(|known| known.uid() == pod.uid());
-        for pod in earlier.iter().filter(|pod| !is_there(pod)) {
+        let is_cached = |pod: &Pod| cache.get(&pod.key()).is_some_and(|cached| cached.uid() == pod.uid());
+        for pod in earlier.iter().filter(|pod| !is_cached(pod)) {
             self.pods.handle_deletion(pod);
         }
-        self.remembered.retain::<Pod>(|key| cache.get(key).is_some());
+        self.checkpoint.retain::<Pod>(|key| cache.get(key).is_some());
         tokio::join!(
             self.mirrors.run(self.cluster.as_ref(), &self.metrics, stop.clone()),
             self.collector.run(stop)
@@ -113,7 +113,7 @@ impl ApiPodSource {
     }
 
     fn start_pod_informer(&self) -> Cache<Pod> {
-        let (pods, mirrors, remembered) = (self.pods.clone(), self.mirrors.clone(), self.remembered.clone());
+        let (pods, mirrors, checkpoint) = (self.pods.clone(), self.mirrors.clone(), self.checkpoint.clone());
         let params = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
         let statuses = self.statuses.clone();
         Informer::<Pod>::new(&self.client, &params)
@@ -124,8 +124,8 @@ impl ApiPodSource {
                 event => {
                     let pod = event.object();
                     match event {
-                        Event::Deleted(_) => remembered.remove::<Pod>(&pod.key()),
-                        _ => remembered.store(&pod.key(), Some(pod.as_ref())),
+                        Event::Deleted(_) => checkpoint.remove::<Pod>(&pod.key()),
+                        _ => checkpoint.store(&pod.key(), Some(pod.as_ref())),
                     }
                     handle_pod_event(&pods, event);
                 }
@@ -135,8 +135,8 @@ impl ApiPodSource {
 }
 
 /// Resumes the pods in the checkpoint.
-fn resume_from_checkpoint(remembered: &ObjectCheckpoint, pods: &Arc<PodManager>) -> Vec<Arc<Pod>> {
-    let earlier = remembered.all::<Pod>();
+fn resume_from_checkpoint(checkpoint: &ObjectCheckpoint, pods: &Arc<PodManager>) -> Vec<Arc<Pod>> {
+    let earlier = checkpoint.all::<Pod>();
     if !earlier.is_empty() {
         tracing::warn!(
             pods = earlier.len(),

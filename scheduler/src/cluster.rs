@@ -26,7 +26,7 @@ pub struct ClusterCache {
     labelled: NodeLabelIndex,
     placed: HashMap<ObjectKey, PlacedPod>,
     /// Pods whose node is not in the cache, by node name.
-    homeless: HashMap<Arc<str>, Vec<Arc<PodInfo>>>,
+    without_node: HashMap<Arc<str>, Vec<Arc<PodInfo>>>,
     /// How many nodes have an image.
     image_nodes: HashMap<String, usize>,
     volumes: VolumeCache,
@@ -44,8 +44,8 @@ impl ClusterCache {
     /// Recomputes all totals and indexes from the nodes and the placed pods, except `without`. A node or pod that
     /// causes a panic is left out until it changes.
     pub(crate) fn rebuild(&mut self, without: Option<&ObjectKey>) {
-        let known = self.nodes.iter().filter(|info| self.index.contains_key(info.name()));
-        let mut nodes: Vec<Arc<Node>> = known.map(|info| info.node.clone()).collect();
+        let indexed = self.nodes.iter().filter(|info| self.index.contains_key(info.name()));
+        let mut nodes: Vec<Arc<Node>> = indexed.map(|info| info.node.clone()).collect();
         let mut pods: Vec<PlacedPod> = std::mem::take(&mut self.placed).into_values().collect();
         pods.retain(|placed| Some(&placed.pod.key) != without);
         loop {
@@ -198,7 +198,7 @@ impl ClusterCache {
         self.positions.resize(self.positions.len().max(slot as usize + 1), 0);
         self.positions[slot as usize] = self.nodes.len();
         let mut info = NodeInfo::new(node, slot);
-        for pod in self.homeless.remove(&name).into_iter().flatten() {
+        for pod in self.without_node.remove(&name).into_iter().flatten() {
             self.counts.add(&pod, slot);
             info.add_pod(pod);
         }
@@ -233,7 +233,7 @@ impl ClusterCache {
         self.counts.set_node(gone.slot, None);
         self.free_slots.push(gone.slot);
         if !gone.pods.is_empty() {
-            self.homeless.insert(name, gone.pods);
+            self.without_node.insert(name, gone.pods);
         }
     }
 
@@ -251,16 +251,16 @@ impl ClusterCache {
     /// Adds a bound or assumed pod.
     pub(crate) fn place(&mut self, pod: Arc<PodInfo>, node: &str) {
         self.remove_pod(&pod.key);
-        let known = self.index.get_key_value(node);
-        let at = known.map(|(_, at)| *at);
+        let existing = self.index.get_key_value(node);
+        let at = existing.map(|(_, at)| *at);
         self.volumes.add_pod(&pod);
-        let node = known.map_or_else(|| node.into(), |(name, _)| name.clone());
+        let node = existing.map_or_else(|| node.into(), |(name, _)| name.clone());
         match at {
             Some(at) => {
                 self.counts.add(&pod, self.nodes[at].slot);
                 self.nodes[at].add_pod(pod.clone());
             }
-            None => self.homeless.entry(node.clone()).or_default().push(pod.clone()),
+            None => self.without_node.entry(node.clone()).or_default().push(pod.clone()),
         }
         self.placed.insert(pod.key.clone(), PlacedPod { node, pod });
     }
@@ -273,7 +273,7 @@ impl ClusterCache {
         let old = std::mem::replace(&mut placed.pod, pod.clone());
         let others = match self.index.get(&placed.node) {
             Some(&at) => Some(&mut self.nodes[at].pods),
-            None => self.homeless.get_mut(&placed.node),
+            None => self.without_node.get_mut(&placed.node),
         };
         if let Some(its) = others.into_iter().flatten().find(|other| Arc::ptr_eq(other, &old)) {
             *its = pod;
@@ -293,10 +293,10 @@ impl ClusterCache {
             self.counts.remove(&pod, self.nodes[at].slot);
             return self.nodes[at].remove_pod(&pod);
         }
-        if let Some(others) = self.homeless.get_mut(&node) {
+        if let Some(others) = self.without_node.get_mut(&node) {
             others.retain(|other| !Arc::ptr_eq(other, &pod));
             if others.is_empty() {
-                self.homeless.remove(&node);
+                self.without_node.remove(&node);
             }
         }
         true

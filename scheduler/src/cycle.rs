@@ -113,9 +113,10 @@ impl std::fmt::Display for FitError {
             let omitted = reasons.split_off(MAX_LISTED_REASONS).len();
             reasons.push(format!("and {omitted} more reasons"));
         }
-        match reasons.is_empty() {
-            true => f.write_str("."),
-            false => write!(f, ": {}.", reasons.join(", ")),
+        if reasons.is_empty() {
+            f.write_str(".")
+        } else {
+            write!(f, ": {}.", reasons.join(", "))
         }
     }
 }
@@ -164,11 +165,11 @@ impl NodePicker {
     /// The reasons, when no node fits.
     #[cfg(test)]
     pub(crate) fn place(&mut self, pod: &Arc<PodInfo>, cluster: &mut ClusterCache) -> Result<Placement, FitError> {
-        let asked = cluster.register_queries(pod);
+        let queries = cluster.register_queries(pod);
         let cycle = CycleContext {
             pod,
             cluster,
-            asked: &asked,
+            queries: &queries,
         };
         let feasible = self.find_feasible_nodes(cycle, None)?;
         Ok(self.choose(cycle, &feasible))
@@ -209,9 +210,10 @@ impl NodePicker {
         let candidates = named.as_ref().map(|(_, (some, _))| some);
         let count = candidates.map_or(nodes.len(), Vec::len);
         let wanted = num_feasible_nodes_to_find(nodes.len(), self.percentage);
-        let next = match named.is_some() {
-            true => &mut self.next_named,
-            false => &mut self.next_start,
+        let next = if named.is_some() {
+            &mut self.next_named
+        } else {
+            &mut self.next_start
         };
         let start = next.checked_rem(count).unwrap_or(0);
         while search.looked_at < count && search.feasible.len() < wanted {
@@ -220,8 +222,8 @@ impl NodePicker {
         }
         *next = next.wrapping_add(search.looked_at);
         if let (true, Some((naming, (candidates, why)))) = (search.feasible.is_empty(), &named) {
-            let known: HashSet<Id> = candidates.iter().map(|node| node.slot).collect();
-            let others = nodes.iter().filter(|node| !known.contains(&node.slot));
+            let candidate_slots: HashSet<Id> = candidates.iter().map(|node| node.slot).collect();
+            let others = nodes.iter().filter(|node| !candidate_slots.contains(&node.slot));
             others.for_each(|node| search.reject_non_candidate(node, *naming, why));
         }
         let proposed = search.truncate_candidates(self.profile.shortlist);

@@ -70,7 +70,8 @@ impl SchedulerLoop {
         shutdown: &Shutdown,
     ) -> anyhow::Result<Self> {
         let named = config.profiles.iter().map(|profile| {
-            let (name, percentage) = (&profile.scheduler_name, profile.percentage_of_nodes_to_score);
+            let name = &profile.scheduler_name;
+            let percentage = profile.percentage_of_nodes_to_score;
             let placer = NodePicker::new(SchedulingProfile::new(&profile.settings), percentage);
             tracing::info!(name, profile = ?placer.profile(), "scheduling");
             (name.clone(), placer)
@@ -93,7 +94,7 @@ impl SchedulerLoop {
             claims: caches.claims.clone(),
             device_claims: caches.device_claims.clone(),
             extenders: extenders.clone(),
-            trouble: FailureLog::new("bind pods to their nodes", API_REMEDY),
+            failure_log: FailureLog::new("bind pods to their nodes", API_REMEDY),
             scheduled: PlanLog::for_successes("schedule pods"),
         });
         let binder_task = daemon::tasks::spawn_critical("binder", binder.clone().run(bindings));
@@ -102,7 +103,7 @@ impl SchedulerLoop {
             FailureReporter {
                 client: client.clone(),
                 events: events.clone(),
-                trouble: FailureLog::new("write the PodScheduled condition", API_REMEDY),
+                failure_log: FailureLog::new("write the PodScheduled condition", API_REMEDY),
             }
             .run(explained, shutdown.clone()),
         );
@@ -111,7 +112,7 @@ impl SchedulerLoop {
             client: client.clone(),
             events,
             outcomes: inputs.clone(),
-            trouble: FailureLog::new("preempt lower-priority pods", API_REMEDY),
+            failure_log: FailureLog::new("preempt lower-priority pods", API_REMEDY),
         };
         let scheduler =
             Scheduler::new(placers, SchedulingQueue::new(config.backoff)).with_extenders(config.extenders.clone());
@@ -130,23 +131,23 @@ impl SchedulerLoop {
 
     /// Handles input without scheduling while another scheduler leads, so that the cache stays warm and nothing piles
     /// up.
-    pub(crate) async fn run_standby(&mut self, heard: &mut InputChannels) {
+    pub(crate) async fn run_standby(&mut self, channels: &mut InputChannels) {
         loop {
             tokio::select! {
-                Some(question) = heard.questions.recv() => answer(&mut self.scheduler, question),
-                Some(input) = heard.inputs.recv() => self.scheduler.handle_input(input, Instant::now()),
+                Some(question) = channels.questions.recv() => answer(&mut self.scheduler, question),
+                Some(input) = channels.inputs.recv() => self.scheduler.handle_input(input, Instant::now()),
                 else => return,
             }
         }
     }
 
     /// Schedules until shutdown.
-    pub(crate) async fn schedule(&mut self, heard: &mut InputChannels, shutdown: &Shutdown) {
+    pub(crate) async fn schedule(&mut self, channels: &mut InputChannels, shutdown: &Shutdown) {
         loop {
-            while let Ok(input) = heard.inputs.try_recv() {
+            while let Ok(input) = channels.inputs.try_recv() {
                 self.scheduler.handle_input(input, Instant::now());
             }
-            while let Ok(question) = heard.questions.try_recv() {
+            while let Ok(question) = channels.questions.try_recv() {
                 answer(&mut self.scheduler, question);
             }
             let mut cycles = 0;
@@ -171,8 +172,8 @@ impl SchedulerLoop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep_until(due) => {}
-                Some(question) = heard.questions.recv() => answer(&mut self.scheduler, question),
-                input = heard.inputs.recv() => match input {
+                Some(question) = channels.questions.recv() => answer(&mut self.scheduler, question),
+                input = channels.inputs.recv() => match input {
                     Some(input) => self.scheduler.handle_input(input, Instant::now()),
                     None => return,
                 },
@@ -182,11 +183,11 @@ impl SchedulerLoop {
 
     /// Runs one cycle; returns whether there was a pod to schedule.
     fn cycle(&mut self) -> bool {
-        let begun = Instant::now();
-        let Some(decision) = self.scheduler.schedule_one(begun) else {
+        let started = Instant::now();
+        let Some(decision) = self.scheduler.schedule_one(started) else {
             return false;
         };
-        let elapsed = begun.elapsed();
+        let elapsed = started.elapsed();
         self.metrics.attempt(elapsed);
         self.scheduler.charge(&decision, elapsed);
         match decision {
@@ -194,11 +195,15 @@ impl SchedulerLoop {
                 self.binder.submit(BindRequest { queued, node, reserved });
             }
             SchedulingDecision::Consult { pod, question, number } => {
-                let (extenders, inputs) = (self.extenders.clone(), self.inputs.clone());
+                let extenders = self.extenders.clone();
+                let inputs = self.inputs.clone();
                 daemon::spawn(async move {
-                    let answer = extenders.query(&pod, question).await;
+                    let response = extenders.query(&pod, question).await;
                     // Fails only if the scheduler has stopped.
-                    let _ = inputs.send(SchedulerInput::Answered { number, answer });
+                    let _ = inputs.send(SchedulerInput::Answered {
+                        number,
+                        answer: response,
+                    });
                 });
             }
             SchedulingDecision::Explain {
@@ -215,7 +220,8 @@ impl SchedulerLoop {
                 }
                 if let Some(preemption) = preemption {
                     tracing::info!(pod = %queued.pod.key, node = preemption.node, pods = preemption.victims.len(), "preempting lower-priority pods");
-                    let (preemptor, pod) = (self.preemptor.clone(), queued.pod.clone());
+                    let preemptor = self.preemptor.clone();
+                    let pod = queued.pod.clone();
                     daemon::spawn(async move { preemptor.preempt(&pod, &preemption).await });
                 }
                 self.metrics.unschedulable();

@@ -42,7 +42,7 @@ pub(crate) struct FailureReporter {
     pub client: Client,
     pub events: EventRecorder,
     /// Suppresses repeated logging of write failures.
-    pub trouble: FailureLog,
+    pub failure_log: FailureLog,
 }
 
 impl FailureReporter {
@@ -65,11 +65,11 @@ impl FailureReporter {
             };
             match &written {
                 Err(error) if error.is_conflict() => {}
-                Err(error) => match self.trouble.record_failure(error) {
+                Err(error) => match self.failure_log.record_failure(error) {
                     true => tracing::warn!(pod = %pod.key, %error, "cannot write the PodScheduled condition"),
                     false => tracing::debug!(pod = %pod.key, %error, "cannot write the PodScheduled condition"),
                 },
-                Ok(_) => self.trouble.succeeded(),
+                Ok(_) => self.failure_log.succeeded(),
             }
             if written.unwrap_or(true) && !explanation.is_error {
                 self.events
@@ -89,17 +89,17 @@ fn unschedulable_status_patch(explanation: &SchedulingFailure, now: jiff::Timest
         is_error,
     } = explanation;
     let reason = if *is_error { "SchedulerError" } else { "Unschedulable" };
-    let told = pod.wishes.as_ref().map(|wishes| &wishes.told);
+    let reported = pod.pending.as_ref().map(|details| &details.status);
     let mut status = serde_json::Map::new();
-    if !is_promised && told.is_some_and(|told| told.nominated.is_some()) {
+    if !is_promised && reported.is_some_and(|reported| reported.nominated.is_some()) {
         status.insert("nominatedNodeName".into(), serde_json::Value::Null);
     }
-    let known = told.and_then(|told| told.condition.as_ref());
-    let says = |field: &Option<String>, value: &str| field.as_deref() == Some(value);
+    let reported_condition = reported.and_then(|reported| reported.condition.as_ref());
+    let equals = |field: &Option<String>, value: &str| field.as_deref() == Some(value);
     // The error text may differ between attempts; keep the first.
     let is_known =
-        |c: &PodCondition| c.status == "False" && says(&c.reason, reason) && (*is_error || says(&c.message, why));
-    if !known.is_some_and(is_known) {
+        |c: &PodCondition| c.status == "False" && equals(&c.reason, reason) && (*is_error || equals(&c.message, why));
+    if !reported_condition.is_some_and(is_known) {
         let mut condition = serde_json::json!({
             "type": "PodScheduled",
             "status": "False",
@@ -107,7 +107,7 @@ fn unschedulable_status_patch(explanation: &SchedulingFailure, now: jiff::Timest
             "message": why,
             "observedGeneration": pod.generation(),
         });
-        if known.is_none_or(|condition| condition.status != "False") {
+        if reported_condition.is_none_or(|condition| condition.status != "False") {
             condition["lastTransitionTime"] = serde_json::json!(api::meta::Time(now));
         }
         status.insert("conditions".into(), serde_json::json!([condition]));

@@ -67,7 +67,7 @@ pub struct PodInfo {
     /// Hash of the fields that selectors can see.
     pub likeness: u64,
     /// Present only until the pod is bound.
-    pub wishes: Option<Arc<PendingPodInfo>>,
+    pub pending: Option<Arc<PendingPodInfo>>,
 }
 
 /// Data needed only while a pod is pending.
@@ -86,7 +86,7 @@ pub struct PendingPodInfo {
     pub extended: Vec<ExtendedRequest>,
     /// The features that its node must declare.
     pub features: Vec<&'static str>,
-    pub told: SchedulingStatus,
+    pub status: SchedulingStatus,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -131,7 +131,7 @@ impl PodInfo {
             affinity: affinity.map(Arc::new),
             refusal: refusal.map(Box::from),
             likeness: 0,
-            wishes: node
+            pending: node
                 .is_none()
                 .then(|| Arc::new(PendingPodInfo::from_pod(pod, spec, has_topology))),
             node,
@@ -170,8 +170,8 @@ impl PodInfo {
         let mut pod = self.clone();
         pod.affinity = None;
         pod.refusal = Some(why.into());
-        if let Some(wishes) = &mut pod.wishes {
-            Arc::make_mut(wishes).spread = PodSpread::default();
+        if let Some(details) = &mut pod.pending {
+            Arc::make_mut(details).spread = PodSpread::default();
         }
         pod
     }
@@ -193,7 +193,7 @@ impl PodInfo {
     /// The pod's node requirements; empty for a bound pod.
     pub(crate) fn spec(&self) -> &PodSpec {
         static EMPTY: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
-        self.wishes.as_ref().map_or(&EMPTY, |wishes| &wishes.spec)
+        self.pending.as_ref().map_or(&EMPTY, |details| &details.spec)
     }
 
     pub(crate) fn labels(&self) -> &BTreeMap<String, String> {
@@ -224,32 +224,32 @@ impl PodInfo {
 
     /// Its ResourceClaims, if it is pending.
     pub(crate) fn devices(&self) -> &[PodClaimRef] {
-        self.wishes.as_ref().map_or(&[], |wishes| &wishes.devices)
+        self.pending.as_ref().map_or(&[], |details| &details.devices)
     }
 
     pub(crate) fn extended_requests(&self) -> &[ExtendedRequest] {
-        self.wishes.as_ref().map_or(&[], |wishes| &wishes.extended)
+        self.pending.as_ref().map_or(&[], |details| &details.extended)
     }
 
     pub(crate) fn required_features(&self) -> &[&'static str] {
-        self.wishes.as_ref().map_or(&[], |wishes| &wishes.features)
+        self.pending.as_ref().map_or(&[], |details| &details.features)
     }
 
     pub(crate) fn gates(&self) -> &[String] {
-        self.wishes.as_ref().map_or(&[], |wishes| &wishes.gates)
+        self.pending.as_ref().map_or(&[], |details| &details.gates)
     }
 
     /// Its topology spread constraints, if it has no node yet.
     pub(crate) fn spread(&self) -> Option<&PodSpread> {
-        self.wishes.as_ref().map(|wishes| &wishes.spread)
+        self.pending.as_ref().map(|details| &details.spread)
     }
 
     /// A copy of the pod that uses these spread constraints if it has none of its own.
     pub(crate) fn with_default_spread(&self, constraints: &[TopologySpreadConstraint]) -> Self {
         let mut pod = self.clone();
-        if let Some(wishes) = pod.wishes.as_mut().filter(|wishes| !wishes.spread.is_strict) {
-            let spread = PodSpread::by_profile(constraints, self, &wishes.spec);
-            Arc::make_mut(wishes).spread = spread;
+        if let Some(details) = pod.pending.as_mut().filter(|details| !details.spread.is_strict) {
+            let spread = PodSpread::by_profile(constraints, self, &details.spec);
+            Arc::make_mut(details).spread = spread;
         }
         pod
     }
@@ -298,7 +298,7 @@ impl PodInfo {
 
     /// Whether both pods have the same scheduling requirements, ignoring status.
     pub(crate) fn same_requirements(&self, other: &Self) -> bool {
-        let are_same = match (&self.wishes, &other.wishes) {
+        let are_same = match (&self.pending, &other.pending) {
             (Some(a), Some(b)) => {
                 (&a.spec, &a.spread, &a.gates, &a.devices) == (&b.spec, &b.spread, &b.gates, &b.devices)
             }
@@ -330,7 +330,7 @@ impl PendingPodInfo {
         let status = pod.status.as_ref();
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
         let gates = spec.scheduling_gates.iter().flatten();
-        let awaited = claim::resolved(pod).filter(|(_, claim)| *claim == PodClaimRef::Awaited);
+        let awaited = claim::resolved(pod).filter(|(_, claim)| *claim == PodClaimRef::Pending);
         let awaited = awaited.map(|(entry, _)| format!("resource claim {}, not created yet", entry.name));
         Self {
             spread: if has_topology {
@@ -345,7 +345,7 @@ impl PendingPodInfo {
             devices: claim::resolved(pod).map(|(_, claim)| claim).collect(),
             extended: extended_requests(spec),
             features: predicates::declared_features::required_to_run(spec),
-            told: SchedulingStatus {
+            status: SchedulingStatus {
                 condition: conditions.find(|condition| condition.type_ == "PodScheduled").cloned(),
                 nominated: status
                     .and_then(|status| status.nominated_node_name.clone())
@@ -420,12 +420,12 @@ fn claims_of(pod: &Pod, spec: &PodSpec) -> impl Iterator<Item = (ObjectKey, bool
 }
 
 /// Requests for scoring, with defaults for a container without a request.
-fn scored(asked: &ContainerRequests<'_>) -> ResourceAmounts {
-    let mut amounts = asked.amounts();
-    if !asked.mentions("cpu") {
+fn scored(requests: &ContainerRequests<'_>) -> ResourceAmounts {
+    let mut amounts = requests.amounts();
+    if !requests.mentions("cpu") {
         amounts.milli_cpu = DEFAULT_MILLI_CPU;
     }
-    if !asked.mentions("memory") {
+    if !requests.mentions("memory") {
         amounts.memory = DEFAULT_MEMORY;
     }
     amounts
@@ -468,11 +468,11 @@ impl Object for PodInfo {
 
     /// Encodes only the metadata; the scheduler never writes a pod from this type.
     fn encode(&self) -> Vec<u8> {
-        let known = Pod {
+        let pod = Pod {
             metadata: self.metadata.clone(),
             ..Pod::default()
         };
-        known.encode()
+        pod.encode()
     }
 }
 

@@ -62,7 +62,7 @@ struct CachedPdb {
     /// `status.disruptionsAllowed`.
     allowed: i32,
     /// `status.disruptedPods`, which are already deducted from `allowed`.
-    going: BTreeSet<String>,
+    disrupted: BTreeSet<String>,
 }
 
 impl PdbCache {
@@ -75,11 +75,11 @@ impl PdbCache {
         };
         let status = budget.status.as_ref();
         let allowed = status.and_then(|status| status.disruptions_allowed).unwrap_or(0);
-        let going = status.iter().flat_map(|status| status.disrupted_pods.iter().flatten());
+        let disrupted = status.iter().flat_map(|status| status.disrupted_pods.iter().flatten());
         let protected = CachedPdb {
             selector,
             allowed,
-            going: going.map(|(pod, _)| pod.clone()).collect(),
+            disrupted: disrupted.map(|(pod, _)| pod.clone()).collect(),
         };
         let namespace = self.0.entry(budget.namespace().to_owned()).or_default();
         namespace.insert(budget.name().to_owned(), protected);
@@ -102,10 +102,9 @@ impl PdbCache {
             let Some((namespace, budgets)) = self.0.get_key_value(&pod.key.namespace) else {
                 return false;
             };
-            for (name, budget) in budgets
-                .iter()
-                .filter(|(_, budget)| budget.selector.matches(pod.labels()) && !budget.going.contains(&pod.key.name))
-            {
+            for (name, budget) in budgets.iter().filter(|(_, budget)| {
+                budget.selector.matches(pod.labels()) && !budget.disrupted.contains(&pod.key.name)
+            }) {
                 let gone = gone.entry((namespace, name)).or_default();
                 *gone += 1;
                 breaks |= *gone > budget.allowed;
@@ -146,11 +145,11 @@ pub(crate) fn candidates(
     if pod.spec().preemption_policy.as_deref() == Some("Never") {
         return Vec::new();
     }
-    let asked = cluster.register_queries(pod);
+    let queries = cluster.register_queries(pod);
     let mut rehearsal = DryRun {
         placer,
         pod,
-        asked: &asked,
+        queries: &queries,
         cluster,
         budgets,
     };
@@ -185,7 +184,7 @@ struct PotentialVictim {
 struct DryRun<'a> {
     placer: &'a NodePicker,
     pod: &'a Arc<PodInfo>,
-    asked: &'a PodQueries,
+    queries: &'a PodQueries,
     cluster: &'a mut ClusterCache,
     budgets: &'a PdbCache,
 }
@@ -195,7 +194,7 @@ impl DryRun<'_> {
         CycleContext {
             pod: self.pod,
             cluster: self.cluster,
-            asked: self.asked,
+            queries: self.queries,
         }
     }
 
@@ -390,8 +389,8 @@ mod tests {
         assert_eq!(node_of(chosen(&mut all, &nodes, "4", &budgets)).as_deref(), Some("a"));
         all.place(pod("a1").priority(0).cpu("4").label("app", "db").info(), "a");
         assert_eq!(node_of(chosen(&mut all, &nodes, "4", &budgets)).as_deref(), Some("b"));
-        let going = [("a1".to_owned(), api::meta::Time(jiff::Timestamp::UNIX_EPOCH))];
-        budget.status.get_or_insert_default().disrupted_pods = Some(going.into());
+        let disrupted = [("a1".to_owned(), api::meta::Time(jiff::Timestamp::UNIX_EPOCH))];
+        budget.status.get_or_insert_default().disrupted_pods = Some(disrupted.into());
         budgets.put(&budget);
         assert_eq!(
             node_of(chosen(&mut all, &nodes, "4", &budgets)).as_deref(),

@@ -82,7 +82,7 @@ pub enum SchedulerInput {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BindError {
     /// The pod is deleted or already bound; its own event will follow.
-    Moot,
+    Obsolete,
     /// A retryable failure.
     Failed,
 }
@@ -233,7 +233,10 @@ impl Scheduler {
                     self.queue.retry(&key, now);
                 }
             }
-            SchedulerInput::Answered { number, answer } => self.on_extender_response(number, answer),
+            SchedulerInput::Answered {
+                number,
+                answer: response,
+            } => self.on_extender_response(number, response),
         }
     }
 
@@ -300,11 +303,16 @@ impl Scheduler {
     /// Another scheduler or a previous leader may have set `nominatedNodeName`. Local decisions are newer than the
     /// status.
     fn sync_nomination(&mut self, old: Option<&Arc<PodInfo>>, pod: &Arc<PodInfo>, now: Instant) {
-        let told = |pod: &Arc<PodInfo>| pod.wishes.as_ref().and_then(|wishes| wishes.told.nominated.clone());
-        let (old, new) = (old.and_then(told), told(pod));
+        let nominated_node = |pod: &Arc<PodInfo>| {
+            pod.pending
+                .as_ref()
+                .and_then(|details| details.status.nominated.clone())
+        };
+        let old = old.and_then(nominated_node);
+        let new = nominated_node(pod);
         self.nominees.update_pod(pod, &mut self.cluster);
-        let known = self.nominees.node_of(&pod.key);
-        if old == new || (known.is_some() && known != old.as_deref()) {
+        let existing = self.nominees.node_of(&pod.key);
+        if old == new || (existing.is_some() && existing != old.as_deref()) {
             return;
         }
         self.clear_nomination(&pod.key, now);
@@ -337,15 +345,15 @@ impl Scheduler {
 
     /// Handles a bound pod, whose labels or requests may have changed.
     fn on_bound_pod(&mut self, pod: &Arc<PodInfo>, node: &str, now: Instant) {
-        let is_elsewhere = self.cluster.node_of(&pod.key).is_some_and(|known| known != node);
+        let is_elsewhere = self.cluster.node_of(&pod.key).is_some_and(|existing| existing != node);
         if is_elsewhere {
             self.remove_from_node(&pod.key, now);
         }
-        let known = self.cluster.pod(&pod.key).cloned();
-        let change = match &known {
-            Some(known) if known.same_footprint(pod) => {
+        let existing = self.cluster.pod(&pod.key).cloned();
+        let change = match &existing {
+            Some(existing) if existing.same_footprint(pod) => {
                 self.cluster.refresh_pod(pod.clone());
-                if known.wishes.is_none() {
+                if existing.pending.is_none() {
                     return;
                 }
                 // It was only assumed so far; pods with affinity to it may be waiting.
@@ -383,7 +391,8 @@ impl Scheduler {
                 if relevant && (self.queue.has_rejected() || self.consultation.is_some()) {
                     let old = event.previous().map(|old| NodeInfo::new(old.clone(), 0));
                     let new = NodeInfo::new(node.clone(), 0);
-                    let (old, new) = (old.as_ref(), &new);
+                    let old = old.as_ref();
+                    let new = &new;
                     self.requeue_on(ClusterEvent::Node { old, new }, now);
                     self.retry_nominated(new.name(), now);
                 }
@@ -450,7 +459,7 @@ impl Scheduler {
                 let others = feasible.into_fit_error(&self.cluster);
                 self.start_extender_call(queued, ExtenderRequest::Nodes(nodes), others, false)
             }
-            Ok((asked, feasible)) => self.bind(queued, &asked, &feasible, |_| 0, now),
+            Ok((queries, feasible)) => self.bind(queued, &queries, &feasible, |_| 0, now),
             Err(why) => self.handle_unschedulable(queued, why, false, now),
         }
     }
@@ -461,44 +470,52 @@ impl Scheduler {
             return Err(FitError::refused(&self.cluster, why));
         }
         self.nominees.apply_for(pod, &mut self.cluster);
-        let asked = self.cluster.register_queries(pod);
+        let queries = self.cluster.register_queries(pod);
         let cluster = &self.cluster;
         let promised = self.nominees.node_of(&pod.key);
         let placer = self.placers.for_pod_mut(pod);
         let cycle = CycleContext {
             pod,
             cluster,
-            asked: &asked,
+            queries: &queries,
         };
         let mut feasible = isolate(&pod.key, || placer.find_feasible_nodes(cycle, promised))
             .map_err(|why| FitError::refused(cluster, why))??;
-        if asked.depends_on_other_pods() && self.nominees.hide(&mut self.cluster) {
-            feasible = self.confirm(pod, &asked, feasible)?;
+        if queries.depends_on_other_pods() && self.nominees.hide(&mut self.cluster) {
+            feasible = self.confirm(pod, &queries, feasible)?;
         }
-        Ok((asked, feasible))
+        Ok((queries, feasible))
     }
 
     /// Rechecks previously found nodes against the current cluster state.
-    fn confirm(&self, pod: &Arc<PodInfo>, asked: &PodQueries, found: FeasibleNodes) -> Result<FeasibleNodes, FitError> {
+    fn confirm(
+        &self,
+        pod: &Arc<PodInfo>,
+        queries: &PodQueries,
+        found: FeasibleNodes,
+    ) -> Result<FeasibleNodes, FitError> {
         let cluster = &self.cluster;
         let placer = self.placers.for_pod(pod);
-        isolate(&pod.key, || placer.confirm(CycleContext { pod, cluster, asked }, found))
-            .map_err(|why| FitError::refused(cluster, why))?
+        isolate(&pod.key, || {
+            placer.confirm(CycleContext { pod, cluster, queries }, found)
+        })
+        .map_err(|why| FitError::refused(cluster, why))?
     }
 
     /// Assumes the pod on the best of these nodes; `added` gives the extender scores.
     fn bind(
         &mut self,
         queued: QueuedPod,
-        asked: &PodQueries,
+        queries: &PodQueries,
         feasible: &FeasibleNodes,
         added: impl Fn(&NodeInfo) -> i64,
         now: Instant,
     ) -> SchedulingDecision {
-        let (pod, cluster) = (&queued.pod, &self.cluster);
+        let pod = &queued.pod;
+        let cluster = &self.cluster;
         let placer = self.placers.for_pod(pod);
         let node = placer
-            .choose_with(CycleContext { pod, cluster, asked }, feasible, added)
+            .choose_with(CycleContext { pod, cluster, queries }, feasible, added)
             .node;
         if let Some((promised, _)) = self.nominees.withdraw(&pod.key, &mut self.cluster)
             && promised != node
@@ -544,9 +561,10 @@ impl Scheduler {
         has_changed: bool,
         now: Instant,
     ) -> SchedulingDecision {
-        match has_changed {
-            true => self.queue.retry_later(queued.clone(), now),
-            false => self.queue.reject(queued.clone(), why.rejected_by.clone(), now),
+        if has_changed {
+            self.queue.retry_later(queued.clone(), now)
+        } else {
+            self.queue.reject(queued.clone(), why.rejected_by.clone(), now)
         }
         let rejected_by_devices = why.rejected_by.contains("DynamicResources");
         let pod = &queued.pod;
@@ -574,11 +592,11 @@ impl Scheduler {
             return None;
         }
         if let Some(at) = self.nominees.node_awaiting_victims(pod, &self.cluster) {
-            let asked = self.cluster.register_queries(pod);
+            let queries = self.cluster.register_queries(pod);
             let cycle = CycleContext {
                 pod,
                 cluster: &self.cluster,
-                asked: &asked,
+                queries: &queries,
             };
             // Victims on a dead node never terminate.
             if placer.is_resolvable(cycle, &self.cluster.nodes()[at]) {
@@ -622,11 +640,13 @@ impl Scheduler {
             }
             self.nominees.apply_for(&queued.pod, &mut self.cluster);
             let profile = self.placers.profile_of(&queued.pod);
-            let (tries, seconds) = (queued.attempts, (now - queued.since).as_secs());
+            let tries = queued.attempts;
+            let seconds = (now - queued.since).as_secs();
             let verdicts = verdicts::explain(&queued.pod, profile, &mut self.cluster);
-            let others = match self.extenders.iter().any(|it| it.is_interested(&queued.pod)) {
-                true => "\nExtenders also apply to this pod; see its events for their responses.\n",
-                false => "",
+            let others = if self.extenders.iter().any(|it| it.is_interested(&queued.pod)) {
+                "\nExtenders also apply to this pod; see its events for their responses.\n"
+            } else {
+                ""
             };
             return Some(format!(
                 "{verdicts}{others}\nScheduling attempts: {tries} in {seconds} s.\n"

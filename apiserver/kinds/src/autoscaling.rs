@@ -94,18 +94,23 @@ fn fill_behavior(behavior: &mut Value) {
 
 fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let spec = root.get("spec");
-    let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    let least = spec.get("minReplicas");
+    let max_replicas = spec.get("maxReplicas");
     let lowest = if Feature::HPAScaleToZero.enabled() { 0 } else { 1 };
     if least.int().is_some_and(|n| n < lowest) {
         least.invalid(errors, format!("must be greater than or equal to {lowest}"));
     }
-    if most.number() == 0 {
-        most.required(errors, "");
-    } else if most.number() < 0 {
-        most.invalid_as(errors, most.number(), "must be greater than 0");
+    if max_replicas.number() == 0 {
+        max_replicas.required(errors, "");
+    } else if max_replicas.number() < 0 {
+        max_replicas.invalid_as(errors, max_replicas.number(), "must be greater than 0");
     }
-    if least.int().is_some_and(|n| most.number() < n) {
-        most.invalid_as(errors, most.number(), "must be greater than or equal to `minReplicas`");
+    if least.int().is_some_and(|n| max_replicas.number() < n) {
+        max_replicas.invalid_as(
+            errors,
+            max_replicas.number(),
+            "must be greater than or equal to `minReplicas`",
+        );
     }
     scaled_object(&spec.get("scaleTargetRef"), errors);
     spec.get("metrics")
@@ -155,8 +160,8 @@ fn metric(metric: &FieldCursor<'_>, errors: &mut ErrorList) {
     if kind.is_empty() {
         kind.required(errors, "must specify a metric source type");
     }
-    let known = KINDS.contains(&kind.str());
-    if !known {
+    let is_supported = KINDS.contains(&kind.str());
+    if !is_supported {
         kind.not_supported(errors, KINDS);
     }
     let present: Vec<&str> = SOURCES.into_iter().filter(|name| metric.get(name).exists()).collect();
@@ -167,7 +172,7 @@ fn metric(metric: &FieldCursor<'_>, errors: &mut ErrorList) {
     if let Some(first) = expected.get_mut(..1) {
         first.make_ascii_lowercase();
     }
-    if !known {
+    if !is_supported {
         kind.not_supported(errors, KINDS);
     } else if !present.contains(&expected.as_str()) {
         metric
@@ -199,7 +204,8 @@ fn source(name: &str, source: &FieldCursor<'_>, errors: &mut ErrorList) {
             }
         }
         _ => {
-            let (resource, container) = (source.get("name"), source.get("container"));
+            let resource = source.get("name");
+            let container = source.get("container");
             if resource.is_empty() {
                 resource.required(errors, "must specify a resource name");
             } else if name == "containerResource" {
@@ -215,11 +221,9 @@ fn source(name: &str, source: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
     }
     metric_target(&target, errors);
-    let (value, average, share) = (
-        target.get("value"),
-        target.get("averageValue"),
-        target.get("averageUtilization"),
-    );
+    let value = target.get("value");
+    let average = target.get("averageValue");
+    let share = target.get("averageUtilization");
     match name {
         "object" if !value.exists() && !average.exists() => {
             average.required(errors, "must set either a target value or averageValue")
@@ -243,7 +247,8 @@ fn source(name: &str, source: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn metric_target(target: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (kind, share) = (target.get("type"), target.get("averageUtilization"));
+    let kind = target.get("type");
+    let share = target.get("averageUtilization");
     if kind.is_empty() {
         kind.required(errors, "must specify a metric target type");
     }
@@ -266,11 +271,9 @@ fn scaling_rules(rules: &FieldCursor<'_>, errors: &mut ErrorList) {
     if !rules.exists() {
         return;
     }
-    let (window, policies, tolerance) = (
-        rules.get("stabilizationWindowSeconds"),
-        rules.get("policies"),
-        rules.get("tolerance"),
-    );
+    let window = rules.get("stabilizationWindowSeconds");
+    let policies = rules.get("policies");
+    let tolerance = rules.get("tolerance");
     if window.number() < 0 {
         window.invalid(errors, "must be greater than or equal to zero");
     }
@@ -284,7 +287,8 @@ fn scaling_rules(rules: &FieldCursor<'_>, errors: &mut ErrorList) {
         policies.required(errors, "must specify at least one Policy");
     }
     for policy in policies.items() {
-        let (value, period) = (policy.get("value"), policy.get("periodSeconds"));
+        let value = policy.get("value");
+        let period = policy.get("periodSeconds");
         policy.get("type").one_of(errors, &["Percent", "Pods"]);
         for field in [value, period].into_iter().filter(|f| f.number() <= 0) {
             field.invalid_as(errors, field.number(), NOT_POSITIVE);

@@ -112,7 +112,8 @@ fn strategy(strategy: &FieldCursor<'_>, errors: &mut ErrorList) {
 
 /// `maxUnavailable` and `maxSurge` may not both be zero.
 fn rolling_update(rolling: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+    let unavailable = rolling.get("maxUnavailable");
+    let surge = rolling.get("maxSurge");
     int_or_percent(&unavailable, errors);
     int_or_percent(&surge, errors);
     if !workload::is_nonzero(&unavailable) && !workload::is_nonzero(&surge) {
@@ -205,8 +206,8 @@ mod tests {
         ];
         for (pointer, value, want) in cases {
             let mut broken = object.clone();
-            if let Some(place) = broken.at_mut(pointer) {
-                *place = value;
+            if let Some(target) = broken.at_mut(pointer) {
+                *target = value;
             }
             assert_eq!(messages(&broken), [want]);
         }

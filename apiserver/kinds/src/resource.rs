@@ -145,13 +145,13 @@ fn fill_request(request: &mut Value) {
 }
 
 /// Enforces a maximum length; returns whether the items should be validated.
-pub(crate) fn check_max_items(list: &FieldCursor<'_>, most: usize, errors: &mut ErrorList) -> bool {
-    list.too_many(errors, most);
-    list.len() <= most
+pub(crate) fn check_max_items(list: &FieldCursor<'_>, max_items: usize, errors: &mut ErrorList) -> bool {
+    list.too_many(errors, max_items);
+    list.len() <= max_items
 }
 
 fn claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let known = requests(devices.value);
+    let request_names = requests(devices.value);
     let all = devices.get("requests");
     if check_max_items(&all, MAX_ITEMS, errors) {
         let mut budget = CompileBudget::default();
@@ -160,12 +160,14 @@ fn claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
     let constraints = devices.get("constraints");
     if check_max_items(&constraints, MAX_ITEMS, errors) {
-        constraints.items().for_each(|one| constraint(&one, &known, errors));
+        constraints
+            .items()
+            .for_each(|one| constraint(&one, &request_names, errors));
     }
     let configs = devices.get("config");
     if check_max_items(&configs, MAX_ITEMS, errors) {
         for one in configs.items() {
-            references(&one.get("requests"), &known, errors);
+            references(&one.get("requests"), &request_names, errors);
             configuration(&one, errors);
         }
     }
@@ -197,7 +199,8 @@ pub(crate) fn unique(list: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn request(request: &FieldCursor<'_>, budget: &mut CompileBudget, errors: &mut ErrorList) {
     const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
     request.get("name").check(errors, names::dns1123_label);
-    let (exactly, alternatives) = (request.get("exactly"), request.get("firstAvailable"));
+    let exactly = request.get("exactly");
+    let alternatives = request.get("firstAvailable");
     match (exactly.exists(), !alternatives.is_empty()) {
         (false, false) => request.required(errors, ONE),
         (true, true) => request.invalid_as(errors, Value::Null, format!("{ONE}, but multiple fields are set")),
@@ -220,7 +223,8 @@ fn exact_request(request: &FieldCursor<'_>, budget: &mut CompileBudget, errors: 
         .get("deviceClassName")
         .required_check(errors, names::dns1123_subdomain);
     selectors(&request.get("selectors"), budget, errors);
-    let (mode, count) = (request.get("allocationMode"), request.get("count"));
+    let mode = request.get("allocationMode");
+    let count = request.get("count");
     match mode.str() {
         "All" if count.number() != 0 => {
             count.invalid(errors, "must not be specified when allocationMode is 'All'");
@@ -260,7 +264,8 @@ pub(crate) fn effect(effect: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn device_toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (operator, value) = (toleration.get("operator"), toleration.get("value"));
+    let operator = toleration.get("operator");
+    let value = toleration.get("value");
     toleration.get("key").check_if_set(errors, names::qualified_name);
     match operator.str() {
         "Exists" if !value.is_empty() => value.invalid(errors, "must be empty for operator `Exists`"),
@@ -274,9 +279,10 @@ fn device_toleration(toleration: &FieldCursor<'_>, errors: &mut ErrorList) {
     }
 }
 
-fn constraint(constraint: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
-    references(&constraint.get("requests"), known, errors);
-    let (matching, distinct) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
+fn constraint(constraint: &FieldCursor<'_>, request_names: &Requests<'_>, errors: &mut ErrorList) {
+    references(&constraint.get("requests"), request_names, errors);
+    let matching = constraint.get("matchAttribute");
+    let distinct = constraint.get("distinctAttribute");
     let attribute = if matching.exists() { matching } else { distinct };
     if !attribute.exists() {
         return constraint.required(
@@ -294,46 +300,46 @@ fn constraint(constraint: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut E
 }
 
 /// Validates an attribute or capacity name: an identifier with an optional domain prefix.
-pub(crate) fn attribute_name(place: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
+pub(crate) fn attribute_name(cursor: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
     let parts: Vec<&str> = name.split('/').collect();
     match parts.as_slice() {
-        [id] => identifier(place, id, errors),
+        [id] => identifier(cursor, id, errors),
         [domain, id] => {
             if domain.is_empty() {
-                place.invalid_as(errors, "", "the domain must not be empty");
+                cursor.invalid_as(errors, "", "the domain must not be empty");
             } else {
                 let shown = json!(domain);
-                driver_name(&place.with_value(&shown), errors);
+                driver_name(&cursor.with_value(&shown), errors);
             }
             if id.is_empty() {
-                place.invalid_as(errors, "", "the name must not be empty");
+                cursor.invalid_as(errors, "", "the name must not be empty");
             } else {
-                identifier(place, id, errors);
+                identifier(cursor, id, errors);
             }
         }
         _ => {}
     }
 }
 
-fn identifier(place: &FieldCursor<'_>, id: &str, errors: &mut ErrorList) {
+fn identifier(cursor: &FieldCursor<'_>, id: &str, errors: &mut ErrorList) {
     const LIMIT: usize = 32;
     if id.len() > LIMIT {
-        place.too_long(errors, LIMIT);
+        cursor.too_long(errors, LIMIT);
     }
     let letter = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     if !id.bytes().all(letter) || id.bytes().next().is_none_or(|b| b.is_ascii_digit()) {
-        place.invalid_as(errors, id, "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')");
+        cursor.invalid_as(errors, id, "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')");
     }
 }
 
-fn references(list: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
+fn references(list: &FieldCursor<'_>, request_names: &Requests<'_>, errors: &mut ErrorList) {
     if check_max_items(list, MAX_ITEMS, errors) {
-        list.items().for_each(|one| reference(&one, known, errors));
+        list.items().for_each(|one| reference(&one, request_names, errors));
         crate::common::no_duplicates(list, "", errors);
     }
 }
 
-fn reference(name: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
+fn reference(name: &FieldCursor<'_>, request_names: &Requests<'_>, errors: &mut ErrorList) {
     let parts: Vec<&str> = name.str().split('/').collect();
     if parts.len() <= 2 {
         for part in &parts {
@@ -343,8 +349,8 @@ fn reference(name: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorLis
         }
     }
     let found = match parts.as_slice() {
-        [one] => known.contains_key(one),
-        [one, other] => known.get(one).is_some_and(|names| names.contains(other)),
+        [one] => request_names.contains_key(one),
+        [one, other] => request_names.get(one).is_some_and(|names| names.contains(other)),
         _ => false,
     };
     if !found {
@@ -402,7 +408,8 @@ fn device_id(device: &Value) -> String {
 fn drop_deallocated_devices(new: &mut Value, old: &Value) {
     let allocated =
         |claim: &Value| Vec::from_iter(list(claim, "/status/allocation/devices/results").iter().map(device_id));
-    let (before, now) = (allocated(old), allocated(new));
+    let before = allocated(old);
+    let now = allocated(new);
     if let Some(Value::Array(devices)) = new.at_mut("/status/devices") {
         devices.retain(|device| now.contains(&device_id(device)) || !before.contains(&device_id(device)));
     }
@@ -412,16 +419,18 @@ fn share_id(id: &FieldCursor<'_>, errors: &mut ErrorList) {
     let parts: Vec<&str> = id.str().split('-').collect();
     let lengths: Vec<usize> = parts.iter().map(|part| part.len()).collect();
     let digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
-    let fine = lengths == [8, 4, 4, 4, 12] && parts.iter().all(|part| part.bytes().all(digit));
-    if id.exists() && !fine {
+    let is_valid = lengths == [8, 4, 4, 4, 12] && parts.iter().all(|part| part.bytes().all(digit));
+    if id.exists() && !is_valid {
         id.invalid(errors, "uid must be in RFC 4122 normalized form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal characters");
     }
 }
 
 fn status(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
-    let (spec, status) = (root.get("spec"), root.get("status"));
-    let known = requests(&spec.value["devices"]);
-    let (consumers, allocation) = (status.get("reservedFor"), status.get("allocation"));
+    let spec = root.get("spec");
+    let status = root.get("status");
+    let request_names = requests(&spec.value["devices"]);
+    let consumers = status.get("reservedFor");
+    let allocation = status.get("allocation");
     if check_max_items(&consumers, MAX_CONSUMERS, errors) {
         for one in consumers.items() {
             one.require(errors, &["resource", "name", "uid"]);
@@ -466,7 +475,7 @@ fn status(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
             allocation.immutable(errors, before);
         }
     } else if allocation.exists() {
-        allocation_result(&allocation, &known, errors);
+        allocation_result(&allocation, &request_names, errors);
     }
 }
 
@@ -500,12 +509,13 @@ fn device_status(device: &FieldCursor<'_>, allocated: &[String], errors: &mut Er
     }
 }
 
-fn allocation_result(allocation: &FieldCursor<'_>, known: &Requests<'_>, errors: &mut ErrorList) {
+fn allocation_result(allocation: &FieldCursor<'_>, request_names: &Requests<'_>, errors: &mut ErrorList) {
     let devices = allocation.get("devices");
-    let (results, configs) = (devices.get("results"), devices.get("config"));
+    let results = devices.get("results");
+    let configs = devices.get("config");
     if check_max_items(&results, MAX_ITEMS, errors) {
         for result in results.items() {
-            reference(&result.get("request"), known, errors);
+            reference(&result.get("request"), request_names, errors);
             driver_name(&result.get("driver"), errors);
             pool_name(&result.get("pool"), errors);
             result.get("device").check(errors, names::dns1123_label);
@@ -518,7 +528,7 @@ fn allocation_result(allocation: &FieldCursor<'_>, known: &Requests<'_>, errors:
             config
                 .get("source")
                 .required_one_of(errors, &["FromClaim", "FromClass"]);
-            references(&config.get("requests"), known, errors);
+            references(&config.get("requests"), request_names, errors);
             configuration(&config, errors);
         }
     }
@@ -531,7 +541,8 @@ fn allocation_result(allocation: &FieldCursor<'_>, known: &Requests<'_>, errors:
 /// Validates `bindingConditions` and `bindingFailureConditions`.
 pub(crate) fn binding_conditions(device: &FieldCursor<'_>, errors: &mut ErrorList) {
     const LIMIT: usize = 4;
-    let (good, bad) = (device.get("bindingConditions"), device.get("bindingFailureConditions"));
+    let good = device.get("bindingConditions");
+    let bad = device.get("bindingFailureConditions");
     for list in [good, bad] {
         if check_max_items(&list, LIMIT, errors) {
             for name in list.items() {
@@ -615,7 +626,7 @@ mod tests {
             }
             json!({"devices": {"requests": [{"name": "a", "exactly": exactly}]}})
         };
-        for (old, new, fine) in [
+        for (old, new, is_valid) in [
             (Value::Null, json!(0), true),
             (json!(0), Value::Null, true),
             (json!(0), json!(0), true),
@@ -624,11 +635,12 @@ mod tests {
             let what = format!("{old} to {new}");
             for (rules, wrap) in [(&CLAIM, false), (&CLAIM_TEMPLATE, true)] {
                 let object = |spec: Value| json!({"spec": if wrap { json!({"spec": spec}) } else { spec }});
-                let (before, mut after) = (object(spec(old.clone())), object(spec(new.clone())));
+                let before = object(spec(old.clone()));
+                let mut after = object(spec(new.clone()));
                 (rules.default)(&mut after);
                 let mut errors = ErrorList::new();
                 (rules.validate_update)(&FieldCursor::root("", &after), &before, &mut errors);
-                assert_eq!(errors.is_empty(), fine, "{what}: {errors:?}");
+                assert_eq!(errors.is_empty(), is_valid, "{what}: {errors:?}");
             }
         }
     }

@@ -73,25 +73,26 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     driver_name(&spec.get("driver"), errors);
     let pool = spec.get("pool");
     pool_name(&pool.get("name"), errors);
-    let (count, generation) = (pool.get("resourceSliceCount"), pool.get("generation"));
+    let count = pool.get("resourceSliceCount");
+    let generation = pool.get("generation");
     if count.number() <= 0 {
         count.invalid_as(errors, count.number(), "must be greater than zero");
     }
     if generation.number() < 0 {
         generation.invalid(errors, "must be greater than or equal to zero");
     }
-    let mut given = node(&spec, "must be either unset or set to a non-empty string", errors);
+    let mut set_fields = node(&spec, "must be either unset or set to a non-empty string", errors);
     let selector = spec.get("nodeSelector");
     let terms = selector.get("nodeSelectorTerms");
     if selector.exists() && terms.len() != 1 {
         terms.invalid_as(errors, terms.value.clone(), "must have exactly one node selector term");
     }
-    given.extend(true_or_unset(
+    set_fields.extend(true_or_unset(
         &spec.get("perDeviceNodeSelection"),
         "`perDeviceNodeSelection`",
         errors,
     ));
-    match given.as_slice() {
+    match set_fields.as_slice() {
         [] => spec.required(errors, ONE),
         [_] => {}
         many => spec.invalid_as(
@@ -100,18 +101,19 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
             format!("{ONE}, but multiple fields are set"),
         ),
     }
-    let (devices, counters) = (spec.get("devices"), spec.get("sharedCounters"));
+    let devices = spec.get("devices");
+    let counters = spec.get("sharedCounters");
     if !devices.is_empty() && !counters.is_empty() {
         spec.invalid_as(errors, "", "only one of `sharedCounters` or `devices` is allowed");
     }
     let elaborate =
         |device: FieldCursor<'_>| !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty();
-    let most = if devices.items().any(elaborate) {
+    let max_items = if devices.items().any(elaborate) {
         MAX_ADVANCED_DEVICES
     } else {
         MAX_DEVICES
     };
-    if check_max_items(&devices, most, errors) {
+    if check_max_items(&devices, max_items, errors) {
         let own_nodes = spec.get("perDeviceNodeSelection").bool();
         devices.items().for_each(|one| device(&one, own_nodes, errors));
         unique(&devices, errors);
@@ -126,23 +128,24 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 /// Validates the node selection and returns the names of the fields that are set.
-fn node(place: &FieldCursor<'_>, empty: &str, errors: &mut ErrorList) -> Vec<&'static str> {
-    let mut given = Vec::new();
-    let (name, selector) = (place.get("nodeName"), place.get("nodeSelector"));
+fn node(cursor: &FieldCursor<'_>, empty: &str, errors: &mut ErrorList) -> Vec<&'static str> {
+    let mut set_fields = Vec::new();
+    let name = cursor.get("nodeName");
+    let selector = cursor.get("nodeSelector");
     if name.exists() {
         if name.is_empty() {
             name.invalid(errors, empty);
         } else {
-            given.push("`nodeName`");
+            set_fields.push("`nodeName`");
             name.check(errors, names::dns1123_subdomain);
         }
     }
     if selector.exists() {
-        given.push("`nodeSelector`");
+        set_fields.push("`nodeSelector`");
         node_selector(&selector, errors);
     }
-    given.extend(true_or_unset(&place.get("allNodes"), "`allNodes`", errors));
-    given
+    set_fields.extend(true_or_unset(&cursor.get("allNodes"), "`allNodes`", errors));
+    set_fields
 }
 
 /// The field must be true or unset.
@@ -169,7 +172,8 @@ fn counter_names(counters: &FieldCursor<'_>, errors: &mut ErrorList) {
 fn device(device: &FieldCursor<'_>, own_nodes: bool, errors: &mut ErrorList) {
     const NODES: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
     device.get("name").check(errors, names::dns1123_label);
-    let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
+    let attributes = device.get("attributes");
+    let capacity = device.get("capacity");
     let properties = attributes.len() + capacity.len();
     if properties > PROPERTIES {
         device.invalid_as(
@@ -242,7 +246,8 @@ fn consumed(sets: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn attribute(attribute: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (string, version) = (attribute.get("string"), attribute.get("version"));
+    let string = attribute.get("string");
+    let version = attribute.get("version");
     if string.str().len() > VALUE {
         string.too_long(errors, VALUE);
     }
@@ -278,19 +283,17 @@ fn is_version(text: &str) -> bool {
 }
 
 /// Validates the policy for how much of a capacity one request may consume.
-fn request_policy(policy: &FieldCursor<'_>, most: Option<Quantity>, errors: &mut ErrorList) {
-    let (values, range, preset) = (
-        policy.get("validValues"),
-        policy.get("validRange"),
-        policy.get("default"),
-    );
+fn request_policy(policy: &FieldCursor<'_>, capacity: Option<Quantity>, errors: &mut ErrorList) {
+    let values = policy.get("validValues");
+    let range = policy.get("validRange");
+    let preset = policy.get("default");
     if !values.is_empty() && range.exists() {
         return policy.forbidden(
             errors,
             "exactly one policy can be specified, cannot specify \"validValues\" and \"validRange\" at the same time",
         );
     }
-    let (Some(most), Some(usual)) = (most, parse_quantity(preset.value)) else {
+    let (Some(capacity), Some(default)) = (capacity, parse_quantity(preset.value)) else {
         if !values.is_empty() {
             preset.required(errors, "required when validValues is defined");
         } else if range.exists() {
@@ -299,13 +302,13 @@ fn request_policy(policy: &FieldCursor<'_>, most: Option<Quantity>, errors: &mut
         return;
     };
     if !values.is_empty() {
-        valid_values(&values, usual, most, errors);
+        valid_values(&values, default, capacity, errors);
     } else if range.exists() {
-        valid_range(&range, usual, most, errors);
+        valid_range(&range, default, capacity, errors);
     }
 }
 
-fn valid_values(values: &FieldCursor<'_>, usual: Quantity, most: Quantity, errors: &mut ErrorList) {
+fn valid_values(values: &FieldCursor<'_>, default: Quantity, capacity: Quantity, errors: &mut ErrorList) {
     let amounts: Vec<Quantity> = values.items().filter_map(|value| parse_quantity(value.value)).collect();
     for (index, value) in values.items().enumerate().skip(1) {
         if let Some([before, amount]) = amounts.get(index - 1..=index)
@@ -316,20 +319,20 @@ fn valid_values(values: &FieldCursor<'_>, usual: Quantity, most: Quantity, error
     }
     if check_max_items(values, OPTIONS, errors) {
         for (value, amount) in values.items().zip(&amounts) {
-            if *amount > most {
+            if *amount > capacity {
                 value.invalid_as(
                     errors,
                     amount.to_string(),
-                    format!("option is larger than capacity value: {most}"),
+                    format!("option is larger than capacity value: {capacity}"),
                 );
             }
         }
         values.unique(errors, "");
     }
-    if !amounts.contains(&usual) {
+    if !amounts.contains(&default) {
         values.invalid_as(
             errors,
-            usual.to_string(),
+            default.to_string(),
             "default value is not valid according to the requestPolicy",
         );
     }
@@ -343,7 +346,7 @@ fn is_on_step(value: Quantity, least: Quantity, step: Quantity) -> bool {
         || Feature::DRAFractionalCapacityRange.enabled() && divides(amounts.map(|amount| amount.as_milli()))
 }
 
-fn valid_range(range: &FieldCursor<'_>, usual: Quantity, most: Quantity, errors: &mut ErrorList) {
+fn valid_range(range: &FieldCursor<'_>, default: Quantity, capacity: Quantity, errors: &mut ErrorList) {
     let of = |name: &str| parse_quantity(&range.value[name]);
     let Some(least) = of("min") else {
         return range.get("min").required(errors, "required when validRange is defined");
@@ -351,34 +354,34 @@ fn valid_range(range: &FieldCursor<'_>, usual: Quantity, most: Quantity, errors:
     let mut say = |name: &str, shown: Quantity, detail: String| {
         range.get(name).invalid_as(errors, shown.to_string(), detail);
     };
-    if least > most {
-        say("min", least, format!("min is larger than capacity value: {most}"));
+    if least > capacity {
+        say("min", least, format!("min is larger than capacity value: {capacity}"));
     }
-    if usual < least {
-        say("min", usual, format!("default is less than min: {least}"));
+    if default < least {
+        say("min", default, format!("default is less than min: {least}"));
     }
     let highest = of("max");
     if let Some(highest) = highest {
         if least > highest {
             say("max", least, format!("min is larger than max: {highest}"));
         }
-        if highest > most {
-            say("max", highest, format!("max is larger than capacity value: {most}"));
+        if highest > capacity {
+            say("max", highest, format!("max is larger than capacity value: {capacity}"));
         }
-        if usual > highest {
-            say("max", usual, format!("default is more than max: {highest}"));
+        if default > highest {
+            say("max", default, format!("default is more than max: {highest}"));
         }
     }
     if let Some(step) = of("step") {
         let one = least + step;
-        if one > most {
+        if one > capacity {
             say(
                 "step",
                 step,
-                format!("one step {one} is larger than capacity value: {most}"),
+                format!("one step {one} is larger than capacity value: {capacity}"),
             );
         }
-        for value in [Some(usual), highest].into_iter().flatten() {
+        for value in [Some(default), highest].into_iter().flatten() {
             if !is_on_step(value, least, step) {
                 say(
                     "step",
@@ -396,7 +399,7 @@ mod tests {
 
     #[test]
     fn versions() {
-        for (text, fine) in [
+        for (text, is_valid) in [
             ("1.2.3", true),
             ("1.2.3-alpha.1+b.7", true),
             ("1.2", false),
@@ -404,7 +407,7 @@ mod tests {
             ("1.2.3-01", false),
             ("1.2.3-", false),
         ] {
-            assert_eq!(is_version(text), fine, "{text}");
+            assert_eq!(is_version(text), is_valid, "{text}");
         }
     }
 

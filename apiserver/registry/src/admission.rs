@@ -183,10 +183,10 @@ pub fn add_warnings(texts: impl IntoIterator<Item = String>) -> Vec<String> {
 }
 
 /// Runs a request handler and returns its result with the collected warnings.
-pub async fn collecting_warnings<T>(answer: impl Future<Output = T>) -> (T, Vec<String>) {
+pub async fn collecting_warnings<T>(call: impl Future<Output = T>) -> (T, Vec<String>) {
     RESPONSE_WARNINGS
         .scope(Mutex::default(), async {
-            let outcome = answer.await;
+            let outcome = call.await;
             (
                 outcome,
                 RESPONSE_WARNINGS.with(|left| std::mem::take(&mut *left.lock())),
@@ -202,7 +202,7 @@ pub struct AdmissionReservation {
     pub extra: TxnExtras,
     /// Locks held until the transaction ends, because concurrent writes on this server would conflict on the same
     /// condition.
-    pub turns: Vec<OwnedMutexGuard<()>>,
+    pub locks: Vec<OwnedMutexGuard<()>>,
 }
 
 /// Admission hooks of a write: before validation (mutate), after it (validate) and in its transaction (reserve).

@@ -138,17 +138,17 @@ impl RaftTestCluster {
     }
 
     fn channels(&self, from: u64) -> ChannelFactory {
-        let ways = self.links.iter().filter(|((start, _), _)| *start == from);
-        let ways: BTreeMap<String, String> = ways
+        let routes = self.links.iter().filter(|((start, _), _)| *start == from);
+        let routes: BTreeMap<String, String> = routes
             .map(|((_, to), link)| (self.address(*to), link.address.to_string()))
             .collect();
-        Arc::new(move |address| Ok(endpoint(ways.get(address).map_or(address, String::as_str))?.connect_lazy()))
+        Arc::new(move |address| Ok(endpoint(routes.get(address).map_or(address, String::as_str))?.connect_lazy()))
     }
 
     /// Sets the link between two members, in both directions.
     pub fn set_link(&self, one: u64, other: u64, cable: LinkState) {
-        for way in [(one, other), (other, one)] {
-            self.links[&way].cable.send_replace(cable);
+        for direction in [(one, other), (other, one)] {
+            self.links[&direction].cable.send_replace(cable);
         }
     }
 
@@ -176,7 +176,7 @@ impl RaftTestCluster {
             },
             founders,
             peers,
-            ways: raft::channel_transports(self.channels(id)),
+            transports: raft::channel_transports(self.channels(id)),
             // Short enough for fast tests, long enough for a busy host.
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(600), Duration::from_millis(1200)),

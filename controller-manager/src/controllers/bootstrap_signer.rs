@@ -33,7 +33,8 @@ fn sign(content: &str, id: &str, secret: &str) -> String {
 /// The ID and secret of a token that may sign.
 fn signing_token(secret: &Secret, now: Timestamp) -> Option<(&str, &str)> {
     let text = |key: &str| std::str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok();
-    let (id, key) = (text("token-id")?, text("token-secret")?);
+    let id = text("token-id")?;
+    let key = text("token-secret")?;
     let is_over = token_cleaner::plan(secret, now).is_some_and(|left| left.is_zero());
     let is_named = secret.name().strip_prefix("bootstrap-token-") == Some(id);
     let may_sign = text("usage-bootstrap-signing") == Some("true");
@@ -55,15 +56,21 @@ fn plan(info: &ConfigMap, tokens: &[Arc<Secret>], now: Timestamp) -> Option<BTre
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("bootstrap_signer_queue");
     let key = || ObjectKey::new("kube-public", "cluster-info");
-    let waking = queue.clone();
-    setup.informers.cluster_info.on_event(move |_| waking.add(key()));
-    let waking = queue.clone();
-    setup.informers.bootstrap_tokens.on_event(move |_| waking.add(key()));
+    let handler_queue = queue.clone();
+    setup.informers.cluster_info.on_event(move |_| handler_queue.add(key()));
+    let handler_queue = queue.clone();
+    setup
+        .informers
+        .bootstrap_tokens
+        .on_event(move |_| handler_queue.add(key()));
     let client = setup.client.clone();
     setup.run("bootstrap_signer_queue", queue, 1, move |caches| {
-        let (infos, tokens) = (caches.cluster_info, caches.bootstrap_tokens);
+        let infos = caches.cluster_info;
+        let tokens = caches.bootstrap_tokens;
         move |key| {
-            let (client, infos, tokens) = (client.clone(), infos.clone(), tokens.clone());
+            let client = client.clone();
+            let infos = infos.clone();
+            let tokens = tokens.clone();
             async move { reconcile(&client, &infos, &tokens, key).await }
         }
     });
@@ -83,12 +90,12 @@ async fn reconcile(
             data: Some(data),
             ..(*info).clone()
         };
-        let doing = format!("sign ConfigMap {key}");
+        let operation = format!("sign ConfigMap {key}");
         client
             .api::<ConfigMap>()
             .update(&written)
             .await
-            .map_err(Error::client(doing))?;
+            .map_err(Error::client(operation))?;
     }
     Ok(Action::Done)
 }

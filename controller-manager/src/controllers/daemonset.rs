@@ -92,9 +92,10 @@ fn is_affected_by(node: &Node, set: &DaemonSet, has_pod: bool) -> bool {
     let spec = set.spec.template.spec.as_ref();
     let (should_run, may_stay) = spec.map_or((true, true), |spec| node_should_run_daemon_pod(spec, node));
     let has_misscheduled = set.status.as_ref().is_some_and(|status| status.number_misscheduled > 0);
-    match has_pod {
-        true => !may_stay || has_misscheduled,
-        false => should_run,
+    if has_pod {
+        !may_stay || has_misscheduled
+    } else {
+        should_run
     }
 }
 
@@ -185,12 +186,15 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
     let status = &mut plan.status;
     status.observed_generation = observed.set.metadata.generation;
     status.collision_count = observed.set.status.as_ref().and_then(|status| status.collision_count);
-    let (mut ready, mut updated, mut available) = (0, 0, 0);
+    let mut ready = 0;
+    let mut updated = 0;
+    let mut available = 0;
     let mut current: Vec<(&Arc<CachedPod>, bool)> = Vec::new();
     let surges = max_surge(&spec, 1) > 0;
     // Nodes with only an old pod, and whether it is available; and the number of nodes whose surge pod is not
     // available yet.
-    let (mut waiting, mut surging) = (Vec::new(), 0);
+    let mut waiting = Vec::new();
+    let mut surging = 0;
     for node in observed.nodes {
         let here = by_node.remove(node.name()).unwrap_or_default();
         let (should_run, may_stay) = node_should_run_daemon_pod(&pod_spec, node);
@@ -216,9 +220,10 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
         }
         let serves = |pod: &CachedPod| pods::availability(pod, minimum, now) == PodAvailability::Available;
         let pair = SurgePair::from_pods(&live, observed);
-        plan.delete.extend(match surges {
-            true => pair.surplus(&live, serves),
-            false => live.iter().skip(1).map(|pod| (*pod).clone()).collect(),
+        plan.delete.extend(if surges {
+            pair.surplus(&live, serves)
+        } else {
+            live.iter().skip(1).map(|pod| (*pod).clone()).collect()
         });
         if !should_run {
             status.number_misscheduled += i32::from(!live.is_empty());
@@ -256,9 +261,9 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
     status.number_unavailable = Some(status.desired_number_scheduled - available);
     let desired = status.desired_number_scheduled;
     if surges {
-        let most = max_surge(&spec, desired);
+        let surge_limit = max_surge(&spec, desired);
         for (node, serves) in waiting {
-            if !serves || surging < most {
+            if !serves || surging < surge_limit {
                 surging += i32::from(serves);
                 plan.create.push(node.to_owned());
             }
@@ -280,8 +285,10 @@ pub(crate) fn plan(observed: &DaemonSetState<'_>, now: Timestamp) -> DaemonSetPl
 fn max_surge(spec: &DaemonSetSpec, nodes: i32) -> i32 {
     let strategy = spec.update_strategy.as_ref();
     let rolling = strategy.filter(|strategy| strategy.type_.as_deref() != Some("OnDelete"));
-    let most = rolling.and_then(|strategy| strategy.rolling_update.as_ref()?.max_surge.as_ref());
-    most.and_then(|most| scaled(most, nodes, Rounding::Up)).unwrap_or(0)
+    let surge_limit = rolling.and_then(|strategy| strategy.rolling_update.as_ref()?.max_surge.as_ref());
+    surge_limit
+        .and_then(|surge_limit| scaled(surge_limit, nodes, Rounding::Up))
+        .unwrap_or(0)
 }
 
 /// A node's oldest up-to-date pod and oldest outdated pod.
@@ -340,24 +347,24 @@ fn outdated_pods_to_delete(
     if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
         return Vec::new();
     }
-    let most = strategy
+    let unavailable_limit = strategy
         .and_then(|it| it.rolling_update.as_ref())
         .and_then(|it| it.max_unavailable.as_ref());
-    let most = scaled(most.unwrap_or(&IntOrString::Int(1)), desired, Rounding::Up)
+    let unavailable_limit = scaled(unavailable_limit.unwrap_or(&IntOrString::Int(1)), desired, Rounding::Up)
         .unwrap_or(1)
         .max(1);
     let available = current.iter().filter(|(_, available)| *available).count();
-    let mut room = most - (desired - i32::try_from(available).unwrap_or(desired));
-    let mut going = Vec::new();
+    let mut capacity = unavailable_limit - (desired - i32::try_from(available).unwrap_or(desired));
+    let mut to_delete = Vec::new();
     for (pod, available) in current.iter().filter(|(pod, _)| !is_updated(pod, observed)) {
         if !available {
-            going.push((*pod).clone());
-        } else if room > 0 {
-            room -= 1;
-            going.push((*pod).clone());
+            to_delete.push((*pod).clone());
+        } else if capacity > 0 {
+            capacity -= 1;
+            to_delete.push((*pod).clone());
         }
     }
-    going
+    to_delete
 }
 
 fn selector(set: &DaemonSet) -> Option<Selector> {
@@ -368,22 +375,25 @@ fn selector(set: &DaemonSet) -> Option<Selector> {
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("daemonset");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.daemon_sets.on_event(move |event| {
         let set = event.object();
-        let wish = |set: &DaemonSet| (set.metadata.generation, set.labels().clone(), set.annotations().clone());
+        let desired_state =
+            |set: &DaemonSet| (set.metadata.generation, set.labels().clone(), set.annotations().clone());
         // Ignore status-only updates.
-        if !matches!(event, Event::Updated { old, new } if wish(old) == wish(new)) {
-            waking.add_urgent(set.key());
+        if !matches!(event, Event::Updated { old, new } if desired_state(old) == desired_state(new)) {
+            handler_queue.add_urgent(set.key());
         }
     });
     let sets = setup.informers.daemon_sets.lazy_cache();
-    let (waking, owners) = (queue.clone(), sets.clone());
+    let handler_queue = queue.clone();
+    let owners = sets.clone();
     setup
         .informers
         .pods
-        .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
-    let (waking, pods) = (queue.clone(), setup.informers.pods.lazy_cache());
+        .on_event(move |event| wake_owners(event, &owners, |key| handler_queue.add(key)));
+    let handler_queue = queue.clone();
+    let pods = setup.informers.pods.lazy_cache();
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
         let taints = |node: &Node| node.spec.as_ref().and_then(|spec| spec.taints.clone());
@@ -404,14 +414,16 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         let concerned = sets
             .iter()
             .filter(|set| is_counted_anew(set) || is_affected_by(node, set, has_pod(set)));
-        concerned.for_each(|set| waking.add(set.key()));
+        concerned.for_each(|set| handler_queue.add(set.key()));
     });
-    let (waking, owners) = (queue.clone(), setup.informers.daemon_sets.lazy_cache());
+    let handler_queue = queue.clone();
+    let owners = setup.informers.daemon_sets.lazy_cache();
     setup
         .informers
         .revisions
-        .on_event(move |event| wake_owners(event, &owners, |key| waking.add(key)));
-    let (client, events) = (setup.client.clone(), setup.events("daemonset-controller"));
+        .on_event(move |event| wake_owners(event, &owners, |key| handler_queue.add(key)));
+    let client = setup.client.clone();
+    let events = setup.events("daemonset-controller");
     let workers = setup.config.concurrent_daemonset_syncs;
     setup.run("daemonset", queue, workers, move |caches| {
         let daemons = Arc::new(DaemonSetController {
@@ -483,7 +495,8 @@ impl DaemonSetController {
             plan
         };
         for pod in &plan.ended {
-            let (key, node) = (pod.key(), pods::node(pod));
+            let key = pod.key();
+            let node = pods::node(pod);
             let (kind, reason, message) = match pods::phase(pod) {
                 "Succeeded" => (
                     EventType::Normal,
@@ -506,12 +519,12 @@ impl DaemonSetController {
             ..(*set).clone()
         };
         if !semantic::equal(&*set, &written) {
-            let doing = format!("write the status of DaemonSet {key}");
+            let operation = format!("write the status of DaemonSet {key}");
             self.client
                 .api::<DaemonSet>()
                 .update_status(&written)
                 .await
-                .map_err(Error::client(doing))?;
+                .map_err(Error::client(operation))?;
         }
         into_reconcile_result(&*set, failure)?;
         Ok(plan.wait.map_or(Action::Done, Action::RequeueAfter))
@@ -642,7 +655,8 @@ mod tests {
                 ("node.kubernetes.io/unreachable", "NoExecute"),
             ],
         );
-        let (fit, taken) = (node("n1", &[]), node("n1", &[("team", "NoExecute")]));
+        let fit = node("n1", &[]);
+        let taken = node("n1", &[("team", "NoExecute")]);
         let mut miscounted = set();
         miscounted.status.get_or_insert_default().number_misscheduled = 1;
         for (node, set, has_pod, expected) in [
@@ -672,7 +686,8 @@ mod tests {
 
     #[test]
     fn repeatedly_failing_pod_is_replaced_with_backoff() {
-        let (set, nodes) = (set(), [node("n1", &[]), node("n2", &[])]);
+        let set = set();
+        let nodes = [node("n1", &[]), node("n2", &[])];
         let mut failures = FailedPodBackoff::default();
         let at = Instant::now();
         failures.record_replacements(&set, ["n1", "n2"].into_iter(), at);
@@ -697,9 +712,9 @@ mod tests {
     }
 
     fn daemon_for(node: &str) -> Pod {
-        let mut made = new_daemon_pod(&set(), node, "new");
-        made.metadata.name = Some("stranded".into());
-        made
+        let mut pod = new_daemon_pod(&set(), node, "new");
+        pod.metadata.name = Some("stranded".into());
+        pod
     }
 
     #[test]

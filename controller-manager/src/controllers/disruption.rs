@@ -35,10 +35,10 @@ pub(crate) type ExpectedPodCount = Result<i32, String>;
 pub(crate) enum BudgetChange {
     Status(Box<PodDisruptionBudget>),
     /// Requeue when an eviction's deletion times out.
-    LookAgain(Duration),
+    RequeueAfter(Duration),
 }
 
-/// Computes the budget's status. `expected_pod_count` is called only for relative budgets.
+/// Computes the budget's status. `wanted` is called only for relative budgets.
 pub(crate) fn plan(
     budget: &PodDisruptionBudget,
     pods: &[Arc<CachedPod>],
@@ -93,7 +93,10 @@ pub(crate) fn plan(
         ..budget.clone()
     };
     let changed = (!semantic::equal(budget, &after)).then(|| BudgetChange::Status(Box::new(after)));
-    changed.into_iter().chain(wait.map(BudgetChange::LookAgain)).collect()
+    changed
+        .into_iter()
+        .chain(wait.map(BudgetChange::RequeueAfter))
+        .collect()
 }
 
 /// The expected number of pods, and how many must be healthy.
@@ -104,9 +107,9 @@ fn expected_and_desired_healthy(
 ) -> Result<(i32, i32), String> {
     let spec = budget.spec.clone().unwrap_or_default();
     let invalid = || "the budget is neither a number nor a percentage".to_owned();
-    if let Some(most) = &spec.max_unavailable {
+    if let Some(unavailable_limit) = &spec.max_unavailable {
         let expected = wanted()?;
-        let unavailable = scaled(most, expected, Rounding::Up).ok_or_else(invalid)?;
+        let unavailable = scaled(unavailable_limit, expected, Rounding::Up).ok_or_else(invalid)?;
         return Ok((expected, (expected - unavailable).max(0)));
     }
     match &spec.min_available {
@@ -151,9 +154,9 @@ fn still_disrupted(
     let mut wait: Option<Duration> = None;
     let mut disrupted = BTreeMap::new();
     for (name, since) in before.disrupted_pods.iter().flatten() {
-        let there = pods.iter().any(|pod| pod.name() == name && !pod.is_deleting());
+        let pod_exists = pods.iter().any(|pod| pod.name() == name && !pod.is_deleting());
         let left = DELETION_TIMEOUT.saturating_sub(elapsed(since.0, now));
-        if there && !left.is_zero() {
+        if pod_exists && !left.is_zero() {
             disrupted.insert(name.clone(), since.clone());
             wait = Some(wait.map_or(left, |shortest| shortest.min(left)));
         }
@@ -186,15 +189,17 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let informers = &mut setup.informers;
     informers.budgets.on_event(enqueue(&queue));
     let budgets = informers.budgets.lazy_cache();
-    let (waking, known) = (queue.clone(), budgets.clone());
+    let handler_queue = queue.clone();
+    let handler_budgets = budgets.clone();
     informers
         .pods
-        .on_event(move |event| enqueue_for_pod(event, &known, &waking));
+        .on_event(move |event| enqueue_for_pod(event, &handler_budgets, &handler_queue));
     enqueue_on_scale(&mut informers.deployments, &budgets, &queue);
     enqueue_on_scale(&mut informers.replica_sets, &budgets, &queue);
     enqueue_on_scale(&mut informers.replication_controllers, &budgets, &queue);
     enqueue_on_scale(&mut informers.stateful_sets, &budgets, &queue);
-    let (client, events) = (setup.client.clone(), setup.events("controllermanager"));
+    let client = setup.client.clone();
+    let events = setup.events("controllermanager");
     setup.run("disruption", queue, 2, move |caches| {
         let budgets = Arc::new(DisruptionController { client, events, caches });
         move |key| {
@@ -223,7 +228,8 @@ fn enqueue_on_scale<K: Object>(
     budgets: &LazyCache<PodDisruptionBudget>,
     queue: &Queue<ObjectKey>,
 ) {
-    let (budgets, queue) = (budgets.clone(), queue.clone());
+    let budgets = budgets.clone();
+    let queue = queue.clone();
     informer.on_event(move |event| {
         // Ignore status-only updates, which keep the generation.
         if !matches!(event, Event::Updated { old, new } if old.metadata().generation == new.metadata().generation) {
@@ -263,11 +269,11 @@ impl DisruptionController {
         for change in plan(&budget, &pods, || wanted, Timestamp::now()) {
             match change {
                 BudgetChange::Status(written) => {
-                    let doing = format!("write the status of PodDisruptionBudget {key}");
+                    let operation = format!("write the status of PodDisruptionBudget {key}");
                     let api = self.client.api::<PodDisruptionBudget>();
-                    api.update_status(&written).await.map_err(Error::client(doing))?;
+                    api.update_status(&written).await.map_err(Error::client(operation))?;
                 }
-                BudgetChange::LookAgain(after) => action = Action::RequeueAfter(after),
+                BudgetChange::RequeueAfter(after) => action = Action::RequeueAfter(after),
             }
         }
         Ok(action)
@@ -275,7 +281,8 @@ impl DisruptionController {
 
     /// Sums the desired replicas of the pods' controllers, counting each once. Pods without a controller are ignored.
     async fn expected_pod_count(&self, pods: &[Arc<CachedPod>]) -> Result<ExpectedPodCount, Error> {
-        let (mut seen, mut total) = (HashSet::new(), 0i32);
+        let mut seen = HashSet::new();
+        let mut total = 0i32;
         for pod in pods {
             let Some(owner) = pod.controller() else { continue };
             if seen.contains(&owner.uid) {
@@ -392,7 +399,8 @@ mod tests {
 
     #[test]
     fn healthy_pods_above_minimum_may_be_disrupted() {
-        let (int, text) = (IntOrString::Int, |text: &str| IntOrString::String(text.into()));
+        let int = IntOrString::Int;
+        let text = |text: &str| IntOrString::String(text.into());
         // budget, ready, unready, wanted by controllers; desired, allowed
         let cases = [
             (budget(Some(int(2)), None), (3, 0, 3), (2, 1)),
@@ -428,16 +436,15 @@ mod tests {
 
     #[test]
     fn ineffective_budget_gets_an_event() {
-        let (number, share) = (
-            budget(Some(IntOrString::Int(1)), None),
-            budget(None, Some(IntOrString::Int(1))),
-        );
+        let number = budget(Some(IntOrString::Int(1)), None);
+        let share = budget(None, Some(IntOrString::Int(1)));
         let mut controlled = pod("controlled", "Running");
         controlled.metadata.owner_references = Some(vec![OwnerReference {
             controller: Some(true),
             ..Default::default()
         }]);
-        let (bare, controlled) = (vec![cached(&pod("bare", "Running"))], vec![cached(&controlled)]);
+        let bare = vec![cached(&pod("bare", "Running"))];
+        let controlled = vec![cached(&controlled)];
         for (budget, pods, expected) in [
             (&number, &vec![], Some("NoPods")),
             (&number, &bare, None),
@@ -473,7 +480,7 @@ mod tests {
             "ready-0 was evicted, leaving leaves"
         );
         assert_eq!(status(&changes).disrupted_pods.as_ref().unwrap().len(), 1);
-        assert_eq!(changes[1], BudgetChange::LookAgain(Duration::from_secs(60)));
+        assert_eq!(changes[1], BudgetChange::RequeueAfter(Duration::from_secs(60)));
     }
 
     #[test]

@@ -41,18 +41,18 @@ impl<P: Clone + Eq + Hash> AbsentOwnerCache<P> {
     }
 
     /// Records that the API server has no object with this UID at this location.
-    pub(crate) fn record_not_found(&mut self, uid: &str, place: P, now: Instant, valid: Duration) {
+    pub(crate) fn record_not_found(&mut self, uid: &str, owner_id: P, now: Instant, valid: Duration) {
         if self.missed.len() >= MAX_ENTRIES {
             self.missed.retain(|_, at| now.duration_since(*at) < valid);
         }
         if self.missed.len() < MAX_ENTRIES {
-            self.missed.insert((uid.to_owned(), place), now);
+            self.missed.insert((uid.to_owned(), owner_id), now);
         }
     }
 
     /// Whether such a result was recorded within `valid`.
-    pub(crate) fn was_not_found(&self, uid: &str, place: &P, now: Instant, valid: Duration) -> bool {
-        let at = self.missed.get(&(uid.to_owned(), place.clone()));
+    pub(crate) fn was_not_found(&self, uid: &str, owner_id: &P, now: Instant, valid: Duration) -> bool {
+        let at = self.missed.get(&(uid.to_owned(), owner_id.clone()));
         at.is_some_and(|at| now.duration_since(*at) < valid)
     }
 }
@@ -63,7 +63,9 @@ mod tests {
 
     #[test]
     fn not_found_result_is_scoped_to_location_and_expires() {
-        let (mut absent, now, valid) = (AbsentOwnerCache::default(), Instant::now(), Duration::from_secs(10));
+        let mut absent = AbsentOwnerCache::default();
+        let now = Instant::now();
+        let valid = Duration::from_secs(10);
         absent.record_not_found("uid", "a", now, valid);
         assert!(absent.was_not_found("uid", &"a", now + Duration::from_secs(9), valid));
         assert!(

@@ -53,7 +53,7 @@ pub(crate) enum OwnerChange<I> {
     Release(I),
     RemoveFinalizer(&'static str),
     /// Enqueue a dependent.
-    Visit(I),
+    Enqueue(I),
 }
 
 /// Whether the object is in foreground deletion.
@@ -78,10 +78,8 @@ pub(crate) fn plan<I: Clone>(
         return Vec::new();
     }
     let in_state = |wanted: OwnerState| owners.iter().filter(move |(_, state)| *state == wanted);
-    let (solid, waiting) = (
-        in_state(OwnerState::Solid).count(),
-        in_state(OwnerState::Waiting).count(),
-    );
+    let solid = in_state(OwnerState::Solid).count();
+    let waiting = in_state(OwnerState::Waiting).count();
     if owners.is_empty() || (solid > 0 && solid == owners.len()) {
         return Vec::new();
     }
@@ -121,12 +119,12 @@ fn plan_finalization<I: Clone>(meta: &ObjectMeta, dependents: &[Dependent<I>]) -
     if dependents.iter().any(|dependent| dependent.blocks) {
         return dependents
             .iter()
-            .map(|dependent| OwnerChange::Visit(dependent.id.clone()))
+            .map(|dependent| OwnerChange::Enqueue(dependent.id.clone()))
             .collect();
     }
     let visits = dependents
         .iter()
-        .map(|dependent| OwnerChange::Visit(dependent.id.clone()));
+        .map(|dependent| OwnerChange::Enqueue(dependent.id.clone()));
     visits.chain([OwnerChange::RemoveFinalizer(FOREGROUND)]).collect()
 }
 
@@ -213,9 +211,12 @@ mod tests {
     fn foreground_deletion_waits_for_blocking_dependents() {
         let object = object(true, &[FOREGROUND]);
         let blocked = plan(&object, &[], &[dependent(1, true, false), dependent(2, false, false)]);
-        assert_eq!(blocked, [OwnerChange::Visit(1), OwnerChange::Visit(2)]);
+        assert_eq!(blocked, [OwnerChange::Enqueue(1), OwnerChange::Enqueue(2)]);
         let free = plan(&object, &[], &[dependent(2, false, false)]);
-        assert_eq!(free, [OwnerChange::Visit(2), OwnerChange::RemoveFinalizer(FOREGROUND)]);
+        assert_eq!(
+            free,
+            [OwnerChange::Enqueue(2), OwnerChange::RemoveFinalizer(FOREGROUND)]
+        );
     }
 
     #[test]

@@ -37,11 +37,9 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     let sources = watch(setup, move || changed.add(ObjectKey::new(NAMESPACE, LEDGER_CONFIG_MAP)));
     // Reconcile once even in an empty cluster, so that later hosts count as new.
     queue.add(ObjectKey::new(NAMESPACE, LEDGER_CONFIG_MAP));
-    let (client, shutdown, events) = (
-        setup.client.clone(),
-        setup.shutdown.clone(),
-        setup.events("host-owners"),
-    );
+    let client = setup.client.clone();
+    let shutdown = setup.shutdown.clone();
+    let events = setup.events("host-owners");
     setup.run("host-owners", queue, 1, move |_| {
         let recorder = Arc::new(HostOwnersController {
             client,
@@ -72,7 +70,7 @@ struct RouteSpec {
 /// The caches used to determine ownership.
 pub(crate) struct OwnershipCaches {
     /// Ingresses, Gateways and ListenerSets.
-    pub known: IngressCaches,
+    pub routing: IngressCaches,
     routes: [Cache<CustomObject<RouteSpec>>; 3],
     policy: Cache<ConfigMap>,
     ledger: Cache<ConfigMap>,
@@ -85,7 +83,8 @@ pub(crate) fn watch(
     handler: impl Fn() + Clone + Send + Sync + 'static,
 ) -> OwnershipCaches {
     let routes = ["httproutes", "grpcroutes", "tlsroutes"].map(|name| {
-        let (resource, handler) = (GroupVersionResource::new(GROUP, "v1", name), handler.clone());
+        let resource = GroupVersionResource::new(GROUP, "v1", name);
+        let handler = handler.clone();
         let informer = Informer::custom(&setup.client, &resource, &ListParams::default());
         let on_event = move |event: &Event<CustomObject<RouteSpec>>| {
             // Most updates change only the status or rules, and each reconcile scans all hosts.
@@ -99,7 +98,8 @@ pub(crate) fn watch(
     });
     let [policy, ledger] = [POLICY_CONFIG_MAP, LEDGER_CONFIG_MAP].map(|name| {
         let params = ListParams::namespace(NAMESPACE).fields(&format!("metadata.name={name}"));
-        let (informer, handler) = (Informer::<ConfigMap>::new(&setup.client, &params), handler.clone());
+        let informer = Informer::<ConfigMap>::new(&setup.client, &params);
+        let handler = handler.clone();
         informer.on_event(move |_| handler()).start(&setup.shutdown)
     });
     setup.entrances.on_change(handler.clone());
@@ -109,7 +109,7 @@ pub(crate) fn watch(
         }
     });
     OwnershipCaches {
-        known: setup.entrances.caches(),
+        routing: setup.entrances.caches(),
         routes,
         policy,
         ledger,
@@ -131,13 +131,14 @@ pub(crate) struct OwnershipSnapshot {
 impl OwnershipSnapshot {
     /// Reads the caches once they have synced, since a missing claim would release its host.
     pub(crate) async fn take(sources: &OwnershipCaches) -> Self {
-        let known = &sources.known;
-        tokio::join!(known.synced(), sources.policy.synced(), sources.ledger.synced());
+        let caches = &sources.routing;
+        tokio::join!(caches.synced(), sources.policy.synced(), sources.ledger.synced());
         sources.namespaces.synced().await;
         for routes in &sources.routes {
             routes.synced().await;
         }
-        let (ingresses, classes) = (known.ingresses.list(), known.ingress_classes.list());
+        let ingresses = caches.ingresses.list();
+        let classes = caches.ingress_classes.list();
         let served = ingresses.iter().filter(|ingress| is_served(ingress, &classes));
         let mut claims = claims::of_ingresses(served);
         let ingress_claims = claims.len();
@@ -207,11 +208,12 @@ fn gateway_claims(sources: &OwnershipCaches) -> Vec<HostClaim> {
             parents: parents.collect(),
         }
     }
-    let known = &sources.known;
-    let classes = known.classes.list();
+    let caches = &sources.routing;
+    let classes = caches.classes.list();
     let classes = classes.iter().filter(|class| class.spec.controller_name == CONTROLLER);
     let classes: BTreeSet<&str> = classes.filter_map(|class| class.metadata.name.as_deref()).collect();
-    let (mut gateways, sets) = (known.gateways.list(), known.sets.list());
+    let mut gateways = caches.gateways.list();
+    let sets = caches.sets.list();
     gateways.retain(|gateway| classes.contains(gateway.spec.gateway_class_name.as_str()));
     let routes: Vec<_> = sources.routes.iter().flat_map(Cache::list).collect();
     claims::of_gateway_api(

@@ -74,7 +74,7 @@ pub(crate) enum NamespaceChange {
     /// Write this to the `finalize` subresource.
     Finalize(Box<Namespace>),
     /// Requeue after this time.
-    LookAgain(Duration),
+    RequeueAfter(Duration),
 }
 
 /// Whether a namespace is terminating and has this controller's finalizer.
@@ -102,7 +102,7 @@ pub(crate) fn plan(namespace: &Namespace, contents: &NamespaceContents, now: Tim
         changes.push(NamespaceChange::Finalize(Box::new(shown)));
     } else {
         // Only some removals produce an event here, so poll as a fallback.
-        changes.push(NamespaceChange::LookAgain(
+        changes.push(NamespaceChange::RequeueAfter(
             contents
                 .grace
                 .unwrap_or_default()
@@ -226,17 +226,18 @@ fn condition(
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("namespace");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.namespaces.on_event(move |event| {
         // A status change, often this controller's own, needs no sweep.
         let namespace = event.object();
         if is_new_spec(event) {
-            waking.add_urgent(namespace.key());
+            handler_queue.add_urgent(namespace.key());
         } else if event.previous().is_some_and(|old| old.spec != namespace.spec) {
-            waking.add(namespace.key());
+            handler_queue.add(namespace.key());
         }
     });
-    let (waking, namespaces) = (queue.clone(), setup.informers.namespaces.lazy_cache());
+    let handler_queue = queue.clone();
+    let namespaces = setup.informers.namespaces.lazy_cache();
     setup.informers.pods.on_event(move |event| {
         // Pods usually take longest to go.
         let key = ObjectKey::new("", event.object().namespace());
@@ -245,7 +246,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
                 .get(&key)
                 .is_some_and(|namespace| needs_finalization(&namespace))
         {
-            waking.add_urgent(key);
+            handler_queue.add_urgent(key);
         }
     });
     let client = setup.client.clone();
@@ -294,12 +295,13 @@ impl NamespaceController {
             Err(error) => return Err(Error::client(format!("read namespace {key}"))(error)),
         };
         let contents = self.delete_contents(&key.name).await;
-        let (mut action, mut version) = (Action::Done, None);
+        let mut action = Action::Done;
+        let mut version = None;
         for change in plan(&namespace, &contents, Timestamp::now()) {
             match change {
                 NamespaceChange::Status(written) => {
-                    let doing = format!("write the status of namespace {key}");
-                    let written = api.update_status(&written).await.map_err(Error::client(doing))?;
+                    let operation = format!("write the status of namespace {key}");
+                    let written = api.update_status(&written).await.map_err(Error::client(operation))?;
                     version = written.metadata.resource_version;
                 }
                 NamespaceChange::Finalize(mut written) => {
@@ -311,7 +313,7 @@ impl NamespaceController {
                         _ => {}
                     }
                 }
-                NamespaceChange::LookAgain(after) => {
+                NamespaceChange::RequeueAfter(after) => {
                     let objects = contents
                         .remaining
                         .iter()
@@ -398,7 +400,8 @@ impl NamespaceController {
     ) -> (String, client::Result<Vec<Vec<String>>>) {
         let name = format!("{}.{}", info.resource, info.group);
         let resource = GroupVersionResource::new(&*info.group, &*info.version, &*info.resource);
-        let (dynamic, all) = (self.client.dynamic(&resource), ListParams::namespace(namespace));
+        let dynamic = self.client.dynamic(&resource);
+        let all = ListParams::namespace(namespace);
         let round = async {
             if dynamic.list(&all).await?.items.is_empty() {
                 return Ok(Vec::new());
@@ -477,7 +480,7 @@ mod tests {
             ..Default::default()
         };
         let changes = plan(&namespace(&[FINALIZER]), &contents, now());
-        let [NamespaceChange::Status(shown), NamespaceChange::LookAgain(wait)] = &changes[..] else {
+        let [NamespaceChange::Status(shown), NamespaceChange::RequeueAfter(wait)] = &changes[..] else {
             panic!("{changes:?}")
         };
         assert_eq!(*wait, Duration::from_secs(9));
@@ -499,7 +502,7 @@ mod tests {
         let again = plan(shown, &contents, Timestamp::now());
         assert_eq!(
             again,
-            [NamespaceChange::LookAgain(*wait)],
+            [NamespaceChange::RequeueAfter(*wait)],
             "an unchanged state is written once"
         );
     }
@@ -519,7 +522,7 @@ mod tests {
             (silent, "NamespaceDeletionDiscoveryFailure"),
         ] {
             let changes = plan(&namespace(&[FINALIZER]), &contents, now());
-            let [NamespaceChange::Status(shown), NamespaceChange::LookAgain(_)] = &changes[..] else {
+            let [NamespaceChange::Status(shown), NamespaceChange::RequeueAfter(_)] = &changes[..] else {
                 panic!("{changes:?}")
             };
             assert_eq!(of_kind(shown, condition).status, "True");

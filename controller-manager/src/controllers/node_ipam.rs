@@ -121,7 +121,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     }
     let queue = setup.queue("node_ipam");
     let owners = Arc::new(Mutex::new(LastOwners::new()));
-    let (recorded, pools) = (owners.clone(), setup.config.pools.clone());
+    let recorded = owners.clone();
+    let pools = setup.config.pools.clone();
     setup.informers.nodes.on_event(move |event| {
         let node = event.object();
         if event
@@ -137,7 +138,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         }
     });
     setup.informers.nodes.on_event(enqueue(&queue));
-    let (client, events) = (setup.client.clone(), setup.events("cidrAllocator"));
+    let client = setup.client.clone();
+    let events = setup.events("cidrAllocator");
     let pools = setup.config.pools.clone();
     // One worker, so that two nodes cannot get the same range.
     setup.run("node_ipam", queue, 1, move |caches| {
@@ -146,7 +148,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             events,
             pools,
             nodes: caches.nodes,
-            given: Mutex::default(),
+            assigned: Mutex::default(),
             owners,
         });
         move |key| {
@@ -162,21 +164,21 @@ struct NodeCidrAllocator {
     pools: Vec<NodeCidrPool>,
     nodes: Cache<Node>,
     /// Allocations that may not be in the cache yet, by node.
-    given: Mutex<HashMap<String, Vec<IpNet>>>,
+    assigned: Mutex<HashMap<String, Vec<IpNet>>>,
     owners: Arc<Mutex<LastOwners>>,
 }
 
 impl NodeCidrAllocator {
     async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
         let Some(node) = self.nodes.get(&key) else {
-            self.given.lock().remove(&key.name);
+            self.assigned.lock().remove(&key.name);
             return Ok(Action::Done);
         };
         if !pod_cidrs(&node).is_empty() {
-            self.given.lock().remove(&key.name);
+            self.assigned.lock().remove(&key.name);
             return Ok(Action::Done);
         }
-        let mut taken = self.given.lock().clone();
+        let mut taken = self.assigned.lock().clone();
         taken.extend(
             self.nodes
                 .list()
@@ -188,24 +190,24 @@ impl NodeCidrAllocator {
             return Ok(Action::Done);
         }
         let planned = plan(&self.pools, &key.name, &taken, &self.owners.lock());
-        let given = planned.map_err(|pool| {
+        let assigned = planned.map_err(|pool| {
             let message = format!("Node {key} status is now: CIDRNotAvailable");
             self.events
                 .event(&*node, EventType::Normal, "CIDRNotAvailable", message);
             Error::Object(format!("no pod CIDR is left for node {key} in {pool}"))
         })?;
-        let text: Vec<String> = given.iter().map(ToString::to_string).collect();
+        let text: Vec<String> = assigned.iter().map(ToString::to_string).collect();
         let patch = Patch::Strategic(
             json!({"metadata": {"uid": node.uid()}, "spec": {"podCIDR": text.first(), "podCIDRs": text}}),
         );
-        let doing = format!("assign pod CIDR {} to node {key}", text.join(", "));
+        let operation = format!("assign pod CIDR {} to node {key}", text.join(", "));
         self.client
             .api::<Node>()
             .patch("", &key.name, "", &patch)
             .await
-            .map_err(Error::client(doing))?;
+            .map_err(Error::client(operation))?;
         tracing::info!(node = %key, ranges = text.join(","), "assigned pod CIDR to node");
-        self.given.lock().insert(key.name, given);
+        self.assigned.lock().insert(key.name, assigned);
         Ok(Action::Done)
     }
 }
@@ -295,8 +297,8 @@ mod tests {
             ("c", &["10.244.2.0/24"], "10.244.3.0/24"),
         ];
         for (node, used, expected) in cases {
-            let given = super::plan(&pools, node, &taken(used), &owners).unwrap();
-            assert_eq!(text(given), [expected], "{node} {used:?}");
+            let assigned = super::plan(&pools, node, &taken(used), &owners).unwrap();
+            assert_eq!(text(assigned), [expected], "{node} {used:?}");
         }
     }
 }

@@ -68,7 +68,7 @@ pub(crate) enum NodeChange {
     /// Mark the pods of the node as not ready.
     PodsNotReady,
     /// Requeue when the grace period ends.
-    LookAgain(Duration),
+    RequeueAfter(Duration),
 }
 
 pub(crate) fn plan(observed: NodeHealthState<'_>, now: Timestamp) -> Vec<NodeChange> {
@@ -96,7 +96,7 @@ pub(crate) fn plan(observed: NodeHealthState<'_>, now: Timestamp) -> Vec<NodeCha
         changes.push(NodeChange::Taints(taints));
     }
     if silence < observed.grace {
-        changes.push(NodeChange::LookAgain(observed.grace - silence));
+        changes.push(NodeChange::RequeueAfter(observed.grace - silence));
     }
     changes
 }
@@ -240,7 +240,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     if has_fast_failover {
         fast_failover::start(setup, queue.clone());
     }
-    let (waking, beats) = (queue.clone(), heartbeats.clone());
+    let handler_queue = queue.clone();
+    let beats = heartbeats.clone();
     setup.informers.leases.on_event(move |event| {
         if matches!(event, Event::Deleted(_)) {
             return;
@@ -250,23 +251,27 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         // Other nodes have their own timers, because 5000 nodes renew 500 times per second. This one must lose its
         // taint before it is fenced.
         if was_lost {
-            waking.add(ObjectKey::new("", lease.name()));
+            handler_queue.add(ObjectKey::new("", lease.name()));
         }
     });
-    let (waking, beats) = (queue.clone(), heartbeats.clone());
+    let handler_queue = queue.clone();
+    let beats = heartbeats.clone();
     setup
         .informers
         .nodes
-        .on_event(move |event| handle_node_event(event, &beats, &waking));
-    let (client, events) = (setup.client.clone(), setup.events("node-controller"));
-    let telling = events.clone();
+        .on_event(move |event| handle_node_event(event, &beats, &handler_queue));
+    let client = setup.client.clone();
+    let events = setup.events("node-controller");
+    let recorder = events.clone();
     setup
         .informers
         .nodes
-        .on_event(move |event| record_node_event(event, &telling));
-    let (grace, pace) = (setup.config.node_monitor_grace_period, setup.config.eviction_pace);
+        .on_event(move |event| record_node_event(event, &recorder));
+    let grace = setup.config.node_monitor_grace_period;
+    let pace = setup.config.eviction_pace;
     setup.run("node_lifecycle_controller", queue, 8, move |caches| {
-        let (nodes, pods) = (caches.nodes, caches.pods);
+        let nodes = caches.nodes;
+        let pods = caches.pods;
         let lifecycle = Arc::new(NodeLifecycleController {
             client,
             events,
@@ -338,9 +343,10 @@ impl NodeLifecycleController {
         let silence = liveness.silence;
         let alive = silence < self.grace && !liveness.is_lost();
         let is_well = alive && is_ready(&node);
-        let (spared, next) = match is_well {
-            true => (false, None),
-            false => self.should_defer_eviction(&node, Now::read().monotonic),
+        let (spared, next) = if is_well {
+            (false, None)
+        } else {
+            self.should_defer_eviction(&node, Now::read().monotonic)
         };
         let observed = NodeHealthState {
             node: &node,
@@ -352,21 +358,23 @@ impl NodeLifecycleController {
         if is_well {
             self.unready.lock().remove(&key.name);
         }
-        let (mut action, mut version, mut marked) = (Action::Done, node.resource_version().to_owned(), Ok(()));
+        let mut action = Action::Done;
+        let mut version = node.resource_version().to_owned();
+        let mut marked = Ok(());
         for change in plan(observed, now) {
             match change {
                 NodeChange::Taints(taints) => self.write_taints(&node, &version, taints).await?,
                 // Apply the taints even if marking a pod fails.
                 NodeChange::PodsNotReady => marked = self.mark_pods_not_ready(&node, alive, now).await,
                 NodeChange::Status(shown) => {
-                    let doing = format!("mark node {key} as unreachable");
+                    let operation = format!("mark node {key} as unreachable");
                     let written = self.client.api::<Node>().update_status(&shown).await;
-                    version = written.map_err(Error::client(doing))?.resource_version().to_owned();
+                    version = written.map_err(Error::client(operation))?.resource_version().to_owned();
                     let message = format!("Node {key} status is now: NodeNotReady");
                     self.events.event(&*node, EventType::Normal, "NodeNotReady", message);
                     tracing::warn!(node = %key, "node stopped sending heartbeats, setting its conditions to Unknown");
                 }
-                NodeChange::LookAgain(after) => action = Action::RequeueAfter(after),
+                NodeChange::RequeueAfter(after) => action = Action::RequeueAfter(after),
             }
         }
         marked?;
@@ -408,9 +416,9 @@ impl NodeLifecycleController {
             patch["metadata"]["labels"] = json!({LOST: label});
         }
         let patch = Patch::Merge(patch);
-        let doing = format!("taint node {}", node.name());
+        let operation = format!("taint node {}", node.name());
         let patched = self.client.api::<Node>().patch("", node.name(), "", &patch).await;
-        patched.map(drop).map_err(Error::client(doing))
+        patched.map(drop).map_err(Error::client(operation))
     }
 
     /// Marks the pods of a node that became not ready. A live kubelet may mark a pod ready again afterwards, and is
@@ -550,7 +558,7 @@ mod tests {
     fn healthy_node_is_requeued_at_end_of_grace_period() {
         assert_eq!(
             planned(&node("True"), 15, false),
-            [NodeChange::LookAgain(Duration::from_secs(25))]
+            [NodeChange::RequeueAfter(Duration::from_secs(25))]
         );
     }
 
@@ -682,7 +690,8 @@ mod tests {
 
     #[test]
     fn nodes_failing_together_are_evaluated_together() {
-        let (beats, grace) = (NodeHeartbeats::default(), Duration::from_secs(50));
+        let beats = NodeHeartbeats::default();
+        let grace = Duration::from_secs(50);
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let nodes: Vec<_> = (0..5)
@@ -702,7 +711,7 @@ mod tests {
         for (number, last) in [100, 102, 105, 108, 148].into_iter().enumerate() {
             beat(number, last);
         }
-        let turn = |seconds| {
+        let verdict_at = |seconds| {
             let is_well = |other: &Node| is_ready(other) && !beats.is_late(other.name(), grace, at(seconds));
             ZoneEvictionLimiter::default().try_acquire(
                 &nodes[0],
@@ -711,11 +720,11 @@ mod tests {
                 Instant::now(),
             )
         };
-        assert_eq!(turn(150), Err(None));
+        assert_eq!(verdict_at(150), Err(None));
         // Two were only late.
         beat(1, 151);
         beat(2, 151);
-        assert_eq!(turn(152), Ok(()));
+        assert_eq!(verdict_at(152), Ok(()));
     }
 
     #[test]

@@ -125,7 +125,9 @@ pub(crate) fn plan(
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("servicecidrs");
     setup.informers.service_cidrs.on_event(enqueue(&queue));
-    let (waking, late, cidrs) = (queue.clone(), setup.informers.service_cidrs.lazy_cache(), queue.clone());
+    let handler_queue = queue.clone();
+    let late = setup.informers.service_cidrs.lazy_cache();
+    let cidrs = queue.clone();
     let all = late.clone();
     // Adding or deleting a range may block or unblock an overlapping one.
     setup.informers.service_cidrs.on_event(move |event| {
@@ -148,7 +150,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             .list()
             .into_iter()
             .filter(|cidr| ranges(cidr).iter().any(|range| range.contains(&ip)));
-        containing.for_each(|cidr| waking.add(cidr.key()));
+        containing.for_each(|cidr| handler_queue.add(cidr.key()));
     });
     let client = setup.client.clone();
     setup.run("servicecidrs", queue, 1, move |caches| {
@@ -175,19 +177,19 @@ impl ServiceCidrController {
         let Some(cidr) = self.cidrs.get(&key) else {
             return Ok(Action::Done);
         };
-        let doing = format!("update ServiceCIDR {key}");
+        let operation = format!("update ServiceCIDR {key}");
         let api = self.client.api::<ServiceCIDR>();
         match plan(&cidr, &self.cidrs.list(), &self.addresses.list(), Timestamp::now()) {
             None => {}
             Some(ServiceCidrChange::Later(wait)) => return Ok(Action::RequeueAfter(wait)),
             Some(ServiceCidrChange::Update(written)) => {
-                api.update(&written).await.map(drop).map_err(Error::client(doing))?
+                api.update(&written).await.map(drop).map_err(Error::client(operation))?
             }
             Some(ServiceCidrChange::Status(written)) => {
                 api.update_status(&written)
                     .await
                     .map(drop)
-                    .map_err(Error::client(doing))?;
+                    .map_err(Error::client(operation))?;
             }
         }
         Ok(Action::Done)
@@ -235,8 +237,8 @@ mod tests {
     #[test]
     fn range_in_use_is_not_deleted() {
         let long_ago = json!({"metadata": {"deletionTimestamp": "2020-01-01T00:00:00Z"}});
-        let going = cidr("a", "10.0.0.0/24", long_ago);
-        let Some(ServiceCidrChange::Status(waiting)) = plan(&going, &[], &[address("10.0.0.5")], now()) else {
+        let terminating = cidr("a", "10.0.0.0/24", long_ago);
+        let Some(ServiceCidrChange::Status(waiting)) = plan(&terminating, &[], &[address("10.0.0.5")], now()) else {
             panic!("let go")
         };
         let condition = &waiting.to_value()["status"]["conditions"][0];
@@ -251,15 +253,15 @@ mod tests {
             (vec![other], vec![address("10.0.0.5")]),
             (vec![], vec![address("10.1.0.5")]),
         ] {
-            let Some(ServiceCidrChange::Update(free)) = plan(&going, &others, &addresses, now()) else {
+            let Some(ServiceCidrChange::Update(free)) = plan(&terminating, &others, &addresses, now()) else {
                 panic!("kept")
             };
             assert_eq!(free.metadata.finalizers, Some(vec![]));
         }
         let just_now = json!({"metadata": {"deletionTimestamp": now().to_string()}});
-        let going = cidr("a", "10.0.0.0/24", just_now);
+        let terminating = cidr("a", "10.0.0.0/24", just_now);
         assert_eq!(
-            plan(&going, &[], &[], now()),
+            plan(&terminating, &[], &[], now()),
             Some(ServiceCidrChange::Later(DELETION_GRACE_PERIOD))
         );
     }

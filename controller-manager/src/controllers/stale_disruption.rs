@@ -35,17 +35,18 @@ pub(crate) fn time_until_stale(pod: &CachedPod, now: Timestamp) -> Option<Durati
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("stale_disruption");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.pods.on_event(move |event| {
         if time_until_stale(event.object(), Timestamp::now()).is_some() {
-            waking.add(event.object().key());
+            handler_queue.add(event.object().key());
         }
     });
     let client = setup.client.clone();
     setup.run("stale_disruption", queue, 1, move |caches| {
         let pods = caches.pods;
         move |key| {
-            let (client, pods) = (client.clone(), pods.clone());
+            let client = client.clone();
+            let pods = pods.clone();
             async move { reset_condition(&client, &pods, key).await }
         }
     });

@@ -60,18 +60,19 @@ fn with_usage(claim: &PersistentVolumeClaim, pods: &[Arc<CachedPod>], now: Times
     let is_user = |pod: &Arc<CachedPod>| needs_volumes(pod) && pod.claims.iter().any(|it| it.name == claim.name());
     let is_unused = !pods.iter().any(is_user);
     let status = conditions::status(is_unused);
-    let mut known = claim
+    let mut conditions = claim
         .status
         .iter()
         .flat_map(|status| status.conditions.iter().flatten());
     // A write to an unbound claim would conflict with its binding.
     let is_bound = claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
-    if !is_bound || claim.is_deleting() || known.any(|it| it.type_ == UNUSED && it.status == status) {
+    if !is_bound || claim.is_deleting() || conditions.any(|it| it.type_ == UNUSED && it.status == status) {
         return None;
     }
-    let (reason, message) = match is_unused {
-        true => ("NoPodsUsingPVC", "No pods are currently referencing this PVC"),
-        false => ("PodUsingPVC", "A pod is currently referencing this PVC"),
+    let (reason, message) = if is_unused {
+        ("NoPodsUsingPVC", "No pods are currently referencing this PVC")
+    } else {
+        ("PodUsingPVC", "A pod is currently referencing this PVC")
     };
     let mut claim = claim.clone();
     let all = claim.status.get_or_insert_default().conditions.get_or_insert_default();
@@ -90,7 +91,7 @@ fn with_usage(claim: &PersistentVolumeClaim, pods: &[Arc<CachedPod>], now: Times
 pub(crate) fn start_claims(setup: &mut ControllerSetup) {
     let queue = setup.queue("pvcprotection");
     setup.informers.persistent_volume_claims.on_event(enqueue(&queue));
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.pods.on_event(move |event| {
         if matches!(event, client::Event::Updated { old, new } if old.uid() == new.uid() && needs_volumes(new)) {
             return;
@@ -98,7 +99,7 @@ pub(crate) fn start_claims(setup: &mut ControllerSetup) {
         for pod in event.previous().into_iter().chain([event.object()]) {
             claims_of(pod)
                 .iter()
-                .for_each(|claim| waking.add(ObjectKey::new(pod.namespace(), claim.as_str())));
+                .for_each(|claim| handler_queue.add(ObjectKey::new(pod.namespace(), claim.as_str())));
         }
     });
     let client = setup.client.clone();
@@ -143,15 +144,15 @@ impl PvcProtectionController {
         if let Some(finalizers) = plan(&claim.metadata, PVC_FINALIZER, in_use) {
             let mut written = PersistentVolumeClaim::clone(&claim);
             written.metadata.finalizers = Some(finalizers);
-            let doing = format!("protect PersistentVolumeClaim {key}");
+            let operation = format!("protect PersistentVolumeClaim {key}");
             let api = self.client.api::<PersistentVolumeClaim>();
-            api.update(&written).await.map_err(Error::client(doing))?;
+            api.update(&written).await.map_err(Error::client(operation))?;
         } else if Feature::PersistentVolumeClaimUnusedSinceTime.enabled()
             && let Some(written) = with_usage(&claim, &pods, Timestamp::now())
         {
-            let doing = format!("record the usage of PersistentVolumeClaim {key}");
+            let operation = format!("record the usage of PersistentVolumeClaim {key}");
             let api = self.client.api::<PersistentVolumeClaim>();
-            api.update_status(&written).await.map_err(Error::client(doing))?;
+            api.update_status(&written).await.map_err(Error::client(operation))?;
         }
         Ok(Action::Done)
     }
@@ -164,7 +165,8 @@ pub(crate) fn start_volumes(setup: &mut ControllerSetup) {
     setup.run("pvprotection", queue, 1, move |caches| {
         let volumes = caches.persistent_volumes;
         move |key| {
-            let (client, volumes) = (client.clone(), volumes.clone());
+            let client = client.clone();
+            let volumes = volumes.clone();
             async move { reconcile_volume(&client, &volumes, key).await }
         }
     });
@@ -178,9 +180,9 @@ async fn reconcile_volume(client: &Client, volumes: &Cache<PersistentVolume>, ke
     if let Some(finalizers) = plan(&volume.metadata, PV_FINALIZER, in_use) {
         let mut written = PersistentVolume::clone(&volume);
         written.metadata.finalizers = Some(finalizers);
-        let doing = format!("protect PersistentVolume {key}");
+        let operation = format!("protect PersistentVolume {key}");
         let api = client.api::<PersistentVolume>();
-        api.update(&written).await.map_err(Error::client(doing))?;
+        api.update(&written).await.map_err(Error::client(operation))?;
     }
     Ok(Action::Done)
 }
@@ -196,11 +198,12 @@ mod tests {
         let metadata = |value| serde_json::from_value::<ObjectMeta>(value).unwrap();
         let new = metadata(json!({}));
         let kept = metadata(json!({"finalizers": ["x", PVC_FINALIZER]}));
-        let going = metadata(json!({"finalizers": ["x", PVC_FINALIZER], "deletionTimestamp": "2026-01-01T00:00:00Z"}));
+        let terminating =
+            metadata(json!({"finalizers": ["x", PVC_FINALIZER], "deletionTimestamp": "2026-01-01T00:00:00Z"}));
         assert_eq!(plan(&new, PVC_FINALIZER, false), Some(vec![PVC_FINALIZER.to_owned()]));
         assert_eq!(plan(&kept, PVC_FINALIZER, false), None);
-        assert_eq!(plan(&going, PVC_FINALIZER, true), None);
-        assert_eq!(plan(&going, PVC_FINALIZER, false), Some(vec!["x".to_owned()]));
+        assert_eq!(plan(&terminating, PVC_FINALIZER, true), None);
+        assert_eq!(plan(&terminating, PVC_FINALIZER, false), Some(vec!["x".to_owned()]));
     }
 
     #[test]

@@ -16,7 +16,8 @@ const FINALIZER: &str = "kubernetes.io/vac-protection";
 
 /// A PVC's requested, current and target classes.
 fn classes_of_claim(claim: &PersistentVolumeClaim) -> BTreeSet<&str> {
-    let (spec, status) = (claim.spec.as_ref(), claim.status.as_ref());
+    let spec = claim.spec.as_ref();
+    let status = claim.status.as_ref();
     let wanted = spec.and_then(|spec| spec.volume_attributes_class_name.as_deref());
     let has = status.and_then(|status| status.current_volume_attributes_class_name.as_deref());
     let next = status.and_then(|status| {
@@ -41,7 +42,7 @@ fn class_of_volume(volume: &PersistentVolume) -> Option<&str> {
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("vacprotection");
     // A class may become removable when its last user changes class or is deleted.
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.persistent_volume_claims.on_event(move |event| {
         let before = event
             .previous()
@@ -49,21 +50,22 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             .unwrap_or_default();
         before
             .into_iter()
-            .for_each(|class| waking.add(ObjectKey::new("", class)));
+            .for_each(|class| handler_queue.add(ObjectKey::new("", class)));
     });
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.persistent_volumes.on_event(move |event| {
         let before = event.previous().and_then(|volume| class_of_volume(volume));
         before
             .into_iter()
-            .for_each(|class| waking.add(ObjectKey::new("", class)));
+            .for_each(|class| handler_queue.add(ObjectKey::new("", class)));
     });
     let resource = GroupVersionResource::new("storage.k8s.io", "v1", "volumeattributesclasses");
-    let (classes, shutdown) = (setup.client.dynamic(&resource), setup.shutdown.clone());
+    let classes = setup.client.dynamic(&resource);
+    let shutdown = setup.shutdown.clone();
     setup.task(move |caches| async move {
-        let waking = queue.clone();
+        let handler_queue = queue.clone();
         let cache = Informer::partial(&classes, &ListParams::default())
-            .on_event(move |event: &Event<PartialObject>| waking.add(event.object().key()))
+            .on_event(move |event: &Event<PartialObject>| handler_queue.add(event.object().key()))
             .start(&shutdown);
         let volume_manager = Arc::new(VacProtectionController {
             classes,

@@ -37,7 +37,7 @@ const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const IDLE_CHECK_INTERVALS: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(4));
 
 /// Serves requests until the client disconnects or the gateway closes.
-pub(crate) fn serve<S, A, F>(stream: S, closing: Shutdown, answer: A) -> ConnectionFuture
+pub(crate) fn serve<S, A, F>(stream: S, closing: Shutdown, respond: A) -> ConnectionFuture
 where
     S: AsyncStream + 'static,
     A: Fn(Request<Incoming>) -> F + Clone + Send + Unpin + 'static,
@@ -46,18 +46,20 @@ where
     let mut lent = Box::new(ReclaimableStream {
         stream,
         unread: Bytes::new(),
-        signs: Arc::default(),
+        activity: Arc::default(),
         deadline: WriteDeadline::default(),
     });
     Box::pin(async move {
-        let (mut pause, mut until, mut answered) = (IDLE_CHECK_INTERVALS.0, Instant::now() + IDLE_TIMEOUT, 0);
+        let mut pause = IDLE_CHECK_INTERVALS.0;
+        let mut until = Instant::now() + IDLE_TIMEOUT;
+        let mut answered = 0;
         loop {
-            match Box::pin(serve_until_idle(lent, &closing, answer.clone(), &mut pause)).await? {
+            match Box::pin(serve_until_idle(lent, &closing, respond.clone(), &mut pause)).await? {
                 Some(back) => lent = back,
                 None => return Ok(()),
             }
             // Only completed requests extend the deadline, so a slow header cannot keep the connection open.
-            let before = std::mem::replace(&mut answered, lent.signs.ended.load(Relaxed));
+            let before = std::mem::replace(&mut answered, lent.activity.ended.load(Relaxed));
             if before != answered {
                 until = Instant::now() + IDLE_TIMEOUT;
             }
@@ -73,7 +75,7 @@ pub(crate) async fn with_grace_period<T>(closing: &Shutdown, hearing: impl Futur
     let mut hearing = pin!(hearing);
     match closing.run_until(&mut hearing).await {
         None => timeout(CLOSE_GRACE_PERIOD, hearing).await.ok(),
-        heard => heard,
+        result => result,
     }
 }
 
@@ -81,17 +83,18 @@ pub(crate) async fn with_grace_period<T>(closing: &Shutdown, hearing: impl Futur
 async fn serve_until_idle<S, F>(
     lent: Box<ReclaimableStream<S>>,
     closing: &Shutdown,
-    answer: impl Fn(Request<Incoming>) -> F + Unpin,
+    respond: impl Fn(Request<Incoming>) -> F + Unpin,
     pause: &mut Duration,
 ) -> anyhow::Result<Option<Box<ReclaimableStream<S>>>>
 where
     S: AsyncStream + 'static,
     F: Future<Output = ProxyResponse>,
 {
-    let (signs, own) = (lent.signs.clone(), lent.signs.clone());
+    let activity = lent.activity.clone();
+    let own = lent.activity.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let busy = InFlightGuard::with(&request, &own);
-        answer(request).map(|answer| Ok::<_, Infallible>(answer.map(|body| GuardedBody::new(body, busy))))
+        respond(request).map(|response| Ok::<_, Infallible>(response.map(|body| GuardedBody::new(body, busy))))
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder
@@ -104,16 +107,16 @@ where
     let is_quiet = tokio::select! {
         biased;
         outcome = &mut connection => return Ok(outcome.map(|()| None)?),
-        is_quiet = closing.run_until(signs.wait_until_idle(pause)) => is_quiet.is_some(),
+        is_quiet = closing.run_until(activity.wait_until_idle(pause)) => is_quiet.is_some(),
     };
     if !is_quiet && let Ok(outcome) = timeout(CLOSE_GRACE_PERIOD, &mut connection).await {
         return Ok(outcome.map(|()| None)?);
     }
-    signs.is_kept.store(is_quiet, Relaxed);
+    activity.is_kept.store(is_quiet, Relaxed);
     Pin::new(&mut connection).graceful_shutdown();
     // Between requests, hyper's graceful shutdown completes immediately.
     let at_once = poll_fn(|cx| Poll::Ready(Pin::new(&mut connection).poll(cx))).await;
-    signs.is_kept.store(false, Relaxed);
+    activity.is_kept.store(false, Relaxed);
     let Poll::Ready(outcome) = at_once else {
         return Ok(connection.await.map(|()| None)?);
     };
@@ -128,7 +131,7 @@ where
 /// Tracks whether a connection is between requests.
 #[derive(Debug, Default)]
 struct ConnectionActivity {
-    begun: AtomicUsize,
+    started: AtomicUsize,
     ended: AtomicUsize,
     /// Whether the last request had a body. Only hyper knows where it ends, and its remainder must not be parsed as a
     /// request.
@@ -146,7 +149,7 @@ impl ConnectionActivity {
             let before = self.ended.load(Relaxed);
             sleep(*pause).await;
             *pause = IDLE_CHECK_INTERVALS.1.min(*pause * 2);
-            if self.begun.load(Relaxed) == before && !self.had_body.load(Relaxed) && !self.is_blocked.load(Relaxed) {
+            if self.started.load(Relaxed) == before && !self.had_body.load(Relaxed) && !self.is_blocked.load(Relaxed) {
                 return;
             }
         }
@@ -162,10 +165,10 @@ impl ConnectionActivity {
 struct InFlightGuard(Arc<ConnectionActivity>);
 
 impl InFlightGuard {
-    fn with(request: &Request<Incoming>, signs: &Arc<ConnectionActivity>) -> Self {
-        signs.begun.fetch_add(1, Relaxed);
-        signs.had_body.store(!request.body().is_end_stream(), Relaxed);
-        Self(signs.clone())
+    fn with(request: &Request<Incoming>, activity: &Arc<ConnectionActivity>) -> Self {
+        activity.started.fetch_add(1, Relaxed);
+        activity.had_body.store(!request.body().is_end_stream(), Relaxed);
+        Self(activity.clone())
     }
 }
 
@@ -180,7 +183,7 @@ struct ReclaimableStream<S> {
     stream: S,
     /// Buffered bytes to read before the stream's.
     unread: Bytes,
-    signs: Arc<ConnectionActivity>,
+    activity: Arc<ConnectionActivity>,
     deadline: WriteDeadline,
 }
 
@@ -189,15 +192,15 @@ impl<S: AsyncStream> ReclaimableStream<S> {
     async fn wait(&mut self, closing: &Shutdown, until: Instant) -> io::Result<bool> {
         let more = poll_fn(|cx| {
             if self.unread.is_empty() {
-                let mut room = [0; 1024];
-                let mut first = ReadBuf::new(&mut room);
+                let mut buffer = [0; 1024];
+                let mut first = ReadBuf::new(&mut buffer);
                 ready!(Pin::new(&mut self.stream).poll_read(cx, &mut first))?;
                 self.unread = Bytes::copy_from_slice(first.filled());
             }
             Poll::Ready(Ok(!self.unread.is_empty()))
         });
-        let heard = with_grace_period(closing, timeout_at(until, more)).await;
-        heard.and_then(Result::ok).unwrap_or(Ok(false))
+        let result = with_grace_period(closing, timeout_at(until, more)).await;
+        result.and_then(Result::ok).unwrap_or(Ok(false))
     }
 }
 
@@ -216,7 +219,7 @@ impl<S: AsyncStream> AsyncWrite for ReclaimableStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(cx, buf);
         let polled = self.deadline.check(polled, cx);
-        self.signs.record_write(polled)
+        self.activity.record_write(polled)
     }
 
     fn poll_write_vectored(
@@ -226,7 +229,7 @@ impl<S: AsyncStream> AsyncWrite for ReclaimableStream<S> {
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         let polled = self.deadline.check(polled, cx);
-        self.signs.record_write(polled)
+        self.activity.record_write(polled)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -236,16 +239,16 @@ impl<S: AsyncStream> AsyncWrite for ReclaimableStream<S> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_flush(cx);
         let polled = self.deadline.check(polled, cx);
-        self.signs.record_write(polled)
+        self.activity.record_write(polled)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.signs.is_kept.load(Relaxed) {
+        if self.activity.is_kept.load(Relaxed) {
             return Poll::Ready(Ok(()));
         }
         let polled = Pin::new(&mut self.stream).poll_shutdown(cx);
         let polled = self.deadline.check(polled, cx);
-        self.signs.record_write(polled)
+        self.activity.record_write(polled)
     }
 }
 
@@ -293,14 +296,17 @@ mod tests {
     async fn connection_resumes_after_idling_without_losing_bytes() {
         let closing = Shutdown::new();
         let (mut client, mut rests) = connect(&closing);
-        for (said, expected) in [
+        for (request, expected) in [
             ("GET /one HTTP/1.1\r\n\r\n", "/one."),
             ("GET /two HTTP/1.1\r\n\r\nGET /three HTTP/1.1\r\n\r\nGET /fo", "/three."),
             ("ur HTTP/1.1\r\n\r\n", "/four."),
         ] {
-            client.write_all(said.as_bytes()).await.unwrap();
-            let heard = read_until(&mut client, expected).await;
-            assert!(heard.starts_with("HTTP/1.1 200") && !heard.contains("close"), "{heard}");
+            client.write_all(request.as_bytes()).await.unwrap();
+            let response = read_until(&mut client, expected).await;
+            assert!(
+                response.starts_with("HTTP/1.1 200") && !response.contains("close"),
+                "{response}"
+            );
             rests.recv().await.unwrap();
         }
         closing.request();
@@ -311,14 +317,14 @@ mod tests {
     async fn connection_is_idle_only_between_requests() {
         // Started and finished requests, whether the last had a body, and whether its response is blocked on the
         // client.
-        for (begun, ended, had_body, is_blocked, expected) in [
+        for (started, ended, had_body, is_blocked, expected) in [
             (1, 1, false, false, true),
             (2, 1, false, false, false),
             (1, 1, true, false, false),
             (1, 1, false, true, false),
         ] {
-            let signs = ConnectionActivity {
-                begun: AtomicUsize::new(begun),
+            let activity = ConnectionActivity {
+                started: AtomicUsize::new(started),
                 ended: AtomicUsize::new(ended),
                 had_body: had_body.into(),
                 is_blocked: is_blocked.into(),
@@ -328,10 +334,10 @@ mod tests {
             let mut pause = Duration::ZERO;
             let is_quiet = tokio::select! {
                 biased;
-                () = signs.wait_until_idle(&mut pause) => true,
+                () = activity.wait_until_idle(&mut pause) => true,
                 () = sleep(IDLE_CHECK_INTERVALS.0) => false,
             };
-            assert_eq!(is_quiet, expected, "{signs:?}");
+            assert_eq!(is_quiet, expected, "{activity:?}");
         }
     }
 

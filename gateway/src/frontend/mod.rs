@@ -81,7 +81,8 @@ impl SocketManager {
     /// Opens and closes sockets on each plan change, until shutdown. It then keeps accepting, so that clients need not
     /// wait for the next process, until the existing connections have finished or the drain time is over.
     pub async fn run(mut self, mut changes: watch::Receiver<u64>, shutdown: Shutdown) {
-        let (closed, early) = (Shutdown::new(), TaskTracker::new());
+        let closed = Shutdown::new();
+        let early = TaskTracker::new();
         let stop = ShutdownStages {
             leaving: shutdown.clone(),
             closed: closed.clone(),
@@ -177,7 +178,7 @@ impl SocketManager {
         let port_config = SocketContext {
             socket: opening.over_quic.unwrap_or(socket),
             proxy: self.proxy.clone(),
-            resting: Arc::default(),
+            ejection: Arc::default(),
             closing: closing.clone(),
             stop: stop.clone(),
             proxy_peers: self.proxy_peers.clone().into(),
@@ -185,37 +186,34 @@ impl SocketManager {
             over_quic: over_quic.clone(),
         };
         let address = SocketAddr::new(bind_address(self.address), socket.port);
-        let task = match socket.is_udp {
-            true => {
-                let own = match self.inherited.udp(socket.port) {
-                    Some(there) => there,
-                    None => {
-                        let own = std::net::UdpSocket::bind(address)?;
-                        own.set_nonblocking(true)?;
-                        inherited::store(&own, socket);
-                        own
-                    }
-                };
-                match opening.over_quic {
-                    None => daemon::spawn(udp::serve(UdpSocket::from_std(own)?, port_config)),
-                    Some(_) => {
-                        let endpoint = quic::endpoint(own, &port_config)?;
-                        over_quic.lock().insert(socket);
-                        daemon::spawn(quic::serve(endpoint, port_config))
-                    }
+        let task = if socket.is_udp {
+            let own = match self.inherited.udp(socket.port) {
+                Some(inherited) => inherited,
+                None => {
+                    let own = std::net::UdpSocket::bind(address)?;
+                    own.set_nonblocking(true)?;
+                    inherited::store(&own, socket);
+                    own
+                }
+            };
+            match opening.over_quic {
+                None => daemon::spawn(udp::serve(UdpSocket::from_std(own)?, port_config)),
+                Some(_) => {
+                    let endpoint = quic::endpoint(own, &port_config)?;
+                    over_quic.lock().insert(socket);
+                    daemon::spawn(quic::serve(endpoint, port_config))
                 }
             }
-            false => {
-                let listener = match self.inherited.tcp(socket.port) {
-                    Some(there) => TcpListener::from_std(there)?,
-                    None => {
-                        let listener = listen(address)?;
-                        inherited::store(&listener, socket);
-                        listener
-                    }
-                };
-                daemon::spawn(port_config.accept(listener))
-            }
+        } else {
+            let listener = match self.inherited.tcp(socket.port) {
+                Some(inherited) => TcpListener::from_std(inherited)?,
+                None => {
+                    let listener = listen(address)?;
+                    inherited::store(&listener, socket);
+                    listener
+                }
+            };
+            daemon::spawn(port_config.accept(listener))
         };
         Ok(OpenSocket { closing, task })
     }
@@ -235,11 +233,11 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 }
 
 /// `::` means dual stack; on a host without IPv6, use `0.0.0.0` instead.
-fn bind_address(given: IpAddr) -> IpAddr {
+fn bind_address(configured: IpAddr) -> IpAddr {
     let has_ipv6 = || std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
-    match given {
+    match configured {
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) if !has_ipv6() => Ipv4Addr::UNSPECIFIED.into(),
-        given => given,
+        configured => configured,
     }
 }
 
@@ -248,7 +246,7 @@ fn bind_address(given: IpAddr) -> IpAddr {
 struct SocketContext {
     socket: SocketKey,
     proxy: Arc<HttpProxy>,
-    resting: Arc<OutlierEjection>,
+    ejection: Arc<OutlierEjection>,
     /// Triggered when the socket is no longer needed or the gateway stops.
     closing: Shutdown,
     stop: ShutdownStages,
@@ -294,16 +292,16 @@ impl SocketContext {
                     continue;
                 }
             };
-            let Some(place) = self.workers.assign() else { break };
-            let runtime = place.runtime.clone();
+            let Some(assignment) = self.workers.assign() else { break };
+            let runtime = assignment.runtime.clone();
             let own = self.clone();
             let is_early = !self.stop.leaving.is_requested();
             let tracker = if is_early { &self.stop.early } else { &late };
-            let held = Arc::new((slot, place, tracker.token()));
+            let held = Arc::new((slot, assignment, tracker.token()));
             let receive = async move {
                 // Box each stage separately, so that an idle connection holds only the last stage's memory.
-                let begun = Box::pin(own.dispatch(TcpStream::from_std(stream)?, peer, held)).await;
-                let outcome = match begun {
+                let serving = Box::pin(own.dispatch(TcpStream::from_std(stream)?, peer, held)).await;
+                let outcome = match serving {
                     Ok(rest) => rest.await,
                     Err(error) => Err(error),
                 };
@@ -351,7 +349,7 @@ impl SocketContext {
                 .clone()
                 .forward_stream(Box::new(stream), false, streams.clone(), (peer, own), held));
         }
-        let mut visit = ConnectionInfo {
+        let mut connection = ConnectionInfo {
             socket: self.socket,
             peer: peer.ip().into(),
             server_name: None,
@@ -360,13 +358,20 @@ impl SocketContext {
         };
         if !port_config.is_tls() {
             drop(plan);
-            let Some(Some((speaks, stream))) = idle::with_grace_period(&self.closing, http::detect_protocol(stream))
+            let Some(Some((protocol, stream))) = idle::with_grace_period(&self.closing, http::detect_protocol(stream))
                 .await
                 .transpose()?
             else {
                 return Ok(close_connection());
             };
-            return Ok(http::serve(stream, speaks, visit, None, &self.proxy, &self.closing));
+            return Ok(http::serve(
+                stream,
+                protocol,
+                connection,
+                None,
+                &self.proxy,
+                &self.closing,
+            ));
         }
         let hello = tokio::time::timeout(HANDSHAKE_TIMEOUT, client_hello::read(stream)).await??;
         let name = hello.server_name().to_ascii_lowercase();
@@ -380,7 +385,7 @@ impl SocketContext {
         }
         let mut asks_for_certificate = false;
         let config = match port_config.handler_for(&name) {
-            HostHandler::Nobody => return Ok(close_connection()),
+            HostHandler::Unserved => return Ok(close_connection()),
             HostHandler::Ingress => match &port_config.ingress {
                 Some((table, Some(tls))) => match table.handshake(&name) {
                     None => Some(tls.clone()),
@@ -389,7 +394,7 @@ impl SocketContext {
                         policy.tls_config(tls)
                     }
                     Some(HostHandshake::Passthrough(backends))
-                        if table.admits_passthrough(&name, backends, visit.peer.address) =>
+                        if table.admits_passthrough(&name, backends, connection.peer.address) =>
                     {
                         let stream = Box::new(hello.into_rewound_stream());
                         return Ok(self
@@ -406,7 +411,8 @@ impl SocketContext {
                     let Some(streams) = port_config.listeners[number].tls_backends(routes, &name) else {
                         return Ok(close_connection());
                     };
-                    let (streams, is_sealed) = (streams.clone(), config.is_none());
+                    let streams = streams.clone();
+                    let is_sealed = config.is_none();
                     let stream: Box<dyn AsyncStream> = match config {
                         None => Box::new(hello.into_rewound_stream()),
                         Some(config) => {
@@ -427,17 +433,17 @@ impl SocketContext {
             return Ok(close_connection());
         };
         let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, hello.finish(config)).await??;
-        let speaks = match stream.get_ref().1.alpn_protocol() {
+        let protocol = match stream.get_ref().1.alpn_protocol() {
             Some(b"h2") => http::ClientProtocol::Http2,
             _ => http::ClientProtocol::Http1,
         };
-        visit.server_name = Some(name);
+        connection.server_name = Some(name);
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        visit.certificates = asks_for_certificate.then(|| Arc::new(PeerCertificates::new(chain)));
+        connection.certificates = asks_for_certificate.then(|| Arc::new(PeerCertificates::new(chain)));
         Ok(http::serve(
             stream,
-            speaks,
-            visit,
+            protocol,
+            connection,
             elsewhere,
             &self.proxy,
             &self.closing,
@@ -469,14 +475,14 @@ impl SocketContext {
                 return Ok(());
             };
             let endpoints = slot.endpoints.load_full();
-            for endpoint in endpoints.choose(&self.resting, usize::MAX) {
+            for endpoint in endpoints.choose(&self.ejection, usize::MAX) {
                 match slot.pool.connect(endpoint, is_sealed).await {
                     Ok(mut service) => {
-                        if let Some(told) = endpoints
-                            .told
+                        if let Some(version) = endpoints
+                            .proxy_protocol
                             .or(streams.sends_proxy_protocol.then_some(ProxyProtocolVersion::V1))
                         {
-                            told.write_header(&mut service, peer, own).await?;
+                            version.write_header(&mut service, peer, own).await?;
                         }
                         // An error only means that one side closed the connection.
                         let _ = tokio::io::copy_bidirectional(&mut client, &mut service).await;
@@ -484,7 +490,7 @@ impl SocketContext {
                     }
                     Err(error) => {
                         tracing::debug!(%peer, %endpoint, %error, "cannot connect to the endpoint");
-                        self.resting.record_connect_failure(endpoint);
+                        self.ejection.record_connect_failure(endpoint);
                     }
                 }
             }

@@ -83,7 +83,7 @@ async fn open_session(
     client: SocketAddr,
 ) -> Option<UdpSession> {
     let service = pick_backend(&backends.choices)?.service.as_ref()?;
-    let endpoint = service.endpoints.load().choose(&context.resting, 1).pop()?;
+    let endpoint = service.endpoints.load().choose(&context.ejection, 1).pop()?;
     let any: SocketAddr = match endpoint {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -91,7 +91,9 @@ async fn open_session(
     let socket = Arc::new(UdpSocket::bind(any).await.ok()?);
     socket.connect(endpoint).await.ok()?;
     let used = Arc::new(Mutex::new(Instant::now()));
-    let (back, from, last_used) = (own.clone(), socket.clone(), used.clone());
+    let back = own.clone();
+    let from = socket.clone();
+    let last_used = used.clone();
     let replies = AbortOnDropHandle::new(daemon::spawn(async move {
         // The buffer exists only while there is a reply, since most sessions are idle.
         while from

@@ -13,7 +13,7 @@ use super::policies::BackendTlsPolicies;
 use super::{ClusterLookups, GatewayApiObjects, TranslationCaches};
 use crate::costs;
 use crate::endpoints::find_service_port;
-use crate::services::{BackendHandle, BackendTarget, BackendTlsConfig, ServicePortRef};
+use crate::services::{BackendHandle, BackendTarget, BackendTlsConfig, PortSelector, ServicePortRef};
 use crate::tls::BackendVerification;
 
 /// Why a backend cannot be resolved, for the `ResolvedRefs` condition.
@@ -29,7 +29,7 @@ pub(crate) type BackendTlsConfigs =
 /// Resolves the backends of one route.
 pub(crate) struct BackendResolver<'a> {
     pub objects: &'a GatewayApiObjects,
-    pub around: &'a ClusterLookups<'a>,
+    pub lookups: &'a ClusterLookups<'a>,
     pub kept: TranslationCaches<'a>,
     pub policies: &'a BackendTlsPolicies,
     pub budget: &'a Budget,
@@ -56,16 +56,14 @@ impl BackendResolver<'_> {
         &mut self,
         from: ReferenceSource<'_>,
         to: &BackendRef,
-        speaks: BackendProtocol,
+        protocol: BackendProtocol,
     ) -> Result<Option<Arc<BackendHandle>>, BackendRefError> {
         if self.budget.charge(costs::BACKEND).is_err() {
             return Ok(None);
         }
         let problem = |reason, message| Err(BackendRefError { reason, message });
-        let (group, kind) = (
-            to.group.as_deref().unwrap_or(""),
-            to.kind.as_deref().unwrap_or("Service"),
-        );
+        let group = to.group.as_deref().unwrap_or("");
+        let kind = to.kind.as_deref().unwrap_or("Service");
         if (group, kind) != ("", "Service") {
             return problem(
                 "InvalidKind",
@@ -86,7 +84,7 @@ impl BackendResolver<'_> {
             return problem("RefNotPermitted", message);
         }
         let key = ObjectKey::new(namespace, to.name.clone());
-        let Some(service) = (self.around.service)(&key) else {
+        let Some(service) = (self.lookups.service)(&key) else {
             return problem("BackendNotFound", format!("Service {key} not found"));
         };
         let Some(number) = to.port else {
@@ -97,15 +95,15 @@ impl BackendResolver<'_> {
         };
         let reference = ServicePortRef {
             service: key.clone(),
-            port: Ok(i32::from(number)),
-            is_udp: speaks == BackendProtocol::Udp,
+            port: PortSelector::Number(i32::from(number)),
+            is_udp: protocol == BackendProtocol::Udp,
         };
         let port = match find_service_port(&service, &reference) {
             Ok(port) => port,
             Err(error) => return problem("BackendNotFound", format!("Service {key}: {error}")),
         };
         let is_udp = port.protocol.as_deref() == Some("UDP");
-        if is_udp != (speaks == BackendProtocol::Udp) {
+        if is_udp != (protocol == BackendProtocol::Udp) {
             let message = format!("Service {key}: the protocol of port {number} does not match the route");
             return problem("UnsupportedProtocol", message);
         }
@@ -121,7 +119,7 @@ impl BackendResolver<'_> {
         Ok(Some(self.kept.services.get(&BackendTarget {
             port: reference,
             external_name: None,
-            is_http2: speaks == BackendProtocol::Http2,
+            is_http2: protocol == BackendProtocol::Http2,
             trust,
         })))
     }

@@ -57,7 +57,7 @@ struct CommonRuleSpec<'a> {
 struct RouteParser<'a, 'b> {
     finder: &'a mut BackendResolver<'b>,
     owner: Arc<RouteOwner>,
-    speaks: BackendProtocol,
+    protocol: BackendProtocol,
     resolved: DesiredCondition,
 }
 
@@ -67,7 +67,8 @@ pub(crate) fn parse_http_route(
     finder: &mut BackendResolver<'_>,
 ) -> ParsedRoute {
     let mut parser = RouteParser::new(finder, owner, BackendProtocol::Http);
-    let (mut rules, mut dropped) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut dropped = Vec::new();
     for (number, rule) in spec.rules.iter().enumerate() {
         let (timeout, attempt_timeout) = rule.timeouts.as_ref().map(parse_timeouts).unwrap_or_default();
         let common = CommonRuleSpec {
@@ -94,7 +95,8 @@ pub(crate) fn parse_http_route(
 /// The request and per-attempt timeouts. A route's values replace the gateway's own limit, and zero means no limit.
 fn parse_timeouts(timeouts: &Timeouts) -> (Option<Duration>, Option<Duration>) {
     let time = |text: &Option<String>| text.as_deref().and_then(times::duration::parse);
-    let (all, one) = (time(&timeouts.request), time(&timeouts.backend_request));
+    let all = time(&timeouts.request);
+    let one = time(&timeouts.backend_request);
     let one = one
         .or(all)
         .map(|time| if time.is_zero() { Duration::MAX } else { time });
@@ -119,7 +121,8 @@ pub(crate) fn parse_grpc_route(
     finder: &mut BackendResolver<'_>,
 ) -> ParsedRoute {
     let mut parser = RouteParser::new(finder, owner, BackendProtocol::Http2);
-    let (mut rules, mut dropped) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut dropped = Vec::new();
     for (number, rule) in spec.rules.iter().enumerate() {
         let common = CommonRuleSpec {
             filters: &rule.filters,
@@ -143,11 +146,11 @@ pub(crate) fn parse_grpc_route(
 }
 
 impl<'a, 'b> RouteParser<'a, 'b> {
-    fn new(finder: &'a mut BackendResolver<'b>, owner: RouteOwner, speaks: BackendProtocol) -> Self {
+    fn new(finder: &'a mut BackendResolver<'b>, owner: RouteOwner, protocol: BackendProtocol) -> Self {
         Self {
             finder,
             owner: Arc::new(owner),
-            speaks,
+            protocol,
             resolved: DesiredCondition::satisfied("ResolvedRefs", "ResolvedRefs"),
         }
     }
@@ -158,7 +161,7 @@ impl<'a, 'b> RouteParser<'a, 'b> {
             kind: owner.kind,
             namespace: &owner.key.namespace,
         };
-        match self.finder.resolve(from, to, self.speaks) {
+        match self.finder.resolve(from, to, self.protocol) {
             Ok(service) => service,
             Err(problem) => {
                 self.resolved = DesiredCondition::unsatisfied("ResolvedRefs", problem.reason, problem.message);
@@ -223,20 +226,20 @@ impl<'a, 'b> RouteParser<'a, 'b> {
     }
 
     fn filters(&mut self, all: &[Filter]) -> Result<RouteFilters, String> {
-        let mut made = RouteFilters::default();
+        let mut filters = RouteFilters::default();
         for filter in all {
             match filter.r#type.as_str() {
-                "RequestHeaderModifier" => made.request = header_edits(filter.request_header_modifier.as_ref())?,
+                "RequestHeaderModifier" => filters.request = header_edits(filter.request_header_modifier.as_ref())?,
                 "ResponseHeaderModifier" => {
-                    made.response = Some(Arc::new(header_edits(filter.response_header_modifier.as_ref())?))
+                    filters.response = Some(Arc::new(header_edits(filter.response_header_modifier.as_ref())?))
                 }
                 "RequestRedirect" => {
-                    made.redirect = Some(redirect(filter.request_redirect.clone().unwrap_or_default()));
+                    filters.redirect = Some(redirect(filter.request_redirect.clone().unwrap_or_default()));
                 }
                 "URLRewrite" => {
                     let rewrite = filter.url_rewrite.clone().unwrap_or_default();
                     let host = rewrite.hostname.map(|host| HeaderValue::from_str(&host));
-                    made.rewrite = Some(RewriteFilter {
+                    filters.rewrite = Some(RewriteFilter {
                         host: host.transpose().map_err(|error| error.to_string())?,
                         path: rewrite.path.map(path_rewrite),
                     });
@@ -248,14 +251,15 @@ impl<'a, 'b> RouteParser<'a, 'b> {
                         (None, percent) => (percent.unwrap_or(100), 100),
                     };
                     let service = self.service(&mirror.backend_ref);
-                    made.mirrors
+                    filters
+                        .mirrors
                         .extend(service.map(|service| MirrorFilter { service, share }));
                 }
-                "CORS" => made.cors = filter.cors.clone().map(cors),
+                "CORS" => filters.cors = filter.cors.clone().map(cors),
                 other => return Err(format!("filter {other} is not supported")),
             }
         }
-        Ok(made)
+        Ok(filters)
     }
 }
 
@@ -289,7 +293,7 @@ fn path_rewrite(modifier: PathModifier) -> PathRewrite {
         } else {
             format!("/{whole}")
         }),
-        None => PathRewrite::Beginning(modifier.replace_prefix_match.unwrap_or_default()),
+        None => PathRewrite::ReplacePrefix(modifier.replace_prefix_match.unwrap_or_default()),
     }
 }
 
@@ -322,7 +326,8 @@ mod tests {
 
     #[test]
     fn route_timeout_can_exceed_the_gateway_default() {
-        let (minutes, endless) = (|count: u64| Some(Duration::from_secs(count * 60)), Some(Duration::MAX));
+        let minutes = |count: u64| Some(Duration::from_secs(count * 60));
+        let endless = Some(Duration::MAX);
         for (request, backend, expected) in [
             (None, None, (None, None)),
             (Some("5m"), None, (minutes(5), minutes(5))),

@@ -97,7 +97,7 @@ impl ManagedGateway {
     pub(crate) fn new(
         gateway: &GatewayApiObject<GatewaySpec>,
         sets: &[ListenerSetObject],
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
         listener_counts: &NamespaceBudgets,
     ) -> Self {
         let key = gateway.key();
@@ -123,7 +123,7 @@ impl ManagedGateway {
         let mut attached = Vec::new();
         for (index, set) in sets.iter().enumerate() {
             let set_key = set.key();
-            let is_allowed = allowed.allows(&key.namespace, &set_key.namespace, around);
+            let is_allowed = allowed.allows(&key.namespace, &set_key.namespace, lookups);
             attached.push(AttachedListenerSet {
                 admitted: if is_allowed {
                     super::check_decoded(set).and_then(|()| admit(&set_key.namespace, &set.spec.listeners, Some(index)))
@@ -162,7 +162,7 @@ impl ManagedGateway {
     pub(crate) fn resolve_certificates(
         &mut self,
         objects: &GatewayApiObjects,
-        around: &ClusterLookups<'_>,
+        cluster_lookups: &ClusterLookups<'_>,
         kept: TranslationCaches<'_>,
         read: &mut CertificateCache,
         budgets: &NamespaceBudgets,
@@ -173,7 +173,7 @@ impl ManagedGateway {
                 if self.entries[index].spec.tls.is_none() {
                     continue;
                 }
-                let resolved = around.within_budget(&budget, |lookups| {
+                let resolved = cluster_lookups.within_budget(&budget, |lookups| {
                     self.resolve_tls(index, objects, lookups, kept, read);
                     Ok(())
                 });
@@ -188,7 +188,7 @@ impl ManagedGateway {
             }
         }
         self.admitted = self.admitted.and(isolation::contain_panic(|| {
-            self.resolve_client_certificate(objects, around, read)
+            self.resolve_client_certificate(objects, cluster_lookups, read)
         }));
     }
 
@@ -243,7 +243,7 @@ impl ManagedGateway {
         &mut self,
         number: usize,
         objects: &GatewayApiObjects,
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
         kept: TranslationCaches<'_>,
         read: &mut CertificateCache,
     ) {
@@ -256,7 +256,7 @@ impl ManagedGateway {
             namespace: &namespace,
         };
         let demand = match self.entries[number].spec.protocol.as_str() {
-            "HTTPS" => self.client_validation(self.entries[number].spec.port, objects, around),
+            "HTTPS" => self.client_validation(self.entries[number].spec.port, objects, lookups),
             _ => Ok(None),
         };
         let entry = &mut self.entries[number];
@@ -266,7 +266,7 @@ impl ManagedGateway {
         }
         let mut certificates = Vec::new();
         for reference in &tls.certificate_refs {
-            match resolve_certificate(reference, from, objects, around, read) {
+            match resolve_certificate(reference, from, objects, lookups, read) {
                 Ok(pair) => certificates.push(pair),
                 Err(lost) => entry.resolved = DesiredCondition::unsatisfied("ResolvedRefs", lost.reason, lost.message),
             }
@@ -308,7 +308,7 @@ impl ManagedGateway {
         &self,
         port: u16,
         objects: &GatewayApiObjects,
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
     ) -> Result<Option<ClientCertValidation>, (UnresolvedRef, Option<ClientCertValidation>)> {
         let tls = self.gateway.spec.tls.as_ref();
         let Some(frontend) = tls.and_then(|tls| tls.frontend.as_ref()) else {
@@ -326,9 +326,10 @@ impl ManagedGateway {
             kind: "Gateway",
             namespace: &self.key.namespace,
         };
-        let (mut authorities, mut wrong) = (None::<CaBundle>, None);
+        let mut authorities = None::<CaBundle>;
+        let mut wrong = None;
         for reference in &validation.ca_certificate_refs {
-            match resolve_ca_bundle(reference, from, objects, around) {
+            match resolve_ca_bundle(reference, from, objects, lookups) {
                 Ok(more) => authorities.get_or_insert_default().extend(more),
                 Err(lost) => wrong = Some(lost),
             }
@@ -347,7 +348,7 @@ impl ManagedGateway {
     fn resolve_client_certificate(
         &mut self,
         objects: &GatewayApiObjects,
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
         read: &mut CertificateCache,
     ) {
         let tls = self.gateway.spec.tls.as_ref();
@@ -357,7 +358,7 @@ impl ManagedGateway {
             kind: "Gateway",
             namespace: &self.key.namespace,
         };
-        match resolve_certificate(reference, from, objects, around, read) {
+        match resolve_certificate(reference, from, objects, lookups, read) {
             Ok(pair) => {
                 self.certificate = Some(pair);
                 self.resolved = Some(DesiredCondition::satisfied("ResolvedRefs", "ResolvedRefs"));
@@ -373,7 +374,7 @@ impl ManagedGateway {
     }
 
     /// The listeners of rejected objects that name a host, each with a local socket that it would have used.
-    pub(crate) fn rejected_listeners(&self, around: &ClusterLookups<'_>) -> Vec<(SocketKey, PlanListener)> {
+    pub(crate) fn rejected_listeners(&self, lookups: &ClusterLookups<'_>) -> Vec<(SocketKey, PlanListener)> {
         let own = self
             .admitted
             .is_err()
@@ -384,7 +385,7 @@ impl ManagedGateway {
             .into_iter()
             .chain(sets.map(|set| (&set.key, &set.object.spec.listeners)))
         {
-            let exposure = (around.place)(&self.key);
+            let exposure = (lookups.exposure)(&self.key);
             let (advertised, additional) = exposure.access_paths(false);
             let no_routes = Arc::new(BlockedRoutes::default());
             for path in additional.into_iter().chain([advertised]) {
@@ -397,7 +398,7 @@ impl ManagedGateway {
                         is_guarded: false,
                         namespace: owner.namespace.clone(),
                         gateway_namespace: self.key.namespace.clone(),
-                        owners: around.sharing.owners.clone(),
+                        owners: lookups.sharing.owners.clone(),
                         is_shared: matches!(path, AccessPath::Nodes(_)),
                     };
                     Some((path.local_socket(SocketKey::tcp(spec.port))?, listener))
@@ -408,20 +409,20 @@ impl ManagedGateway {
     }
 
     /// Adds its listeners to the ports and computes its statuses.
-    pub(crate) fn finish(mut self, made: &mut Translation, around: &ClusterLookups<'_>) {
-        let place = (around.place)(&self.key);
+    pub(crate) fn finish(mut self, translation: &mut Translation, lookups: &ClusterLookups<'_>) {
+        let exposure = (lookups.exposure)(&self.key);
         let refused = self.rejection();
         let entries = std::mem::take(&mut self.entries).into_iter();
         let entries: Vec<(PlanListener, ListenerState)> = entries
             .map(|mut entry| {
                 let namespace = self.namespace_of(entry.set);
-                if matches!(place, GatewayExposure::Nodes(..)) {
-                    entry.excluded = around
+                if matches!(exposure, GatewayExposure::Nodes(..)) {
+                    entry.excluded = lookups
                         .sharing
                         .exclusion_reason(&entry.spec, namespace, &self.key.namespace);
                 }
                 (
-                    entry.plan_listener(&self.key, namespace, refused.is_some(), around),
+                    entry.plan_listener(&self.key, namespace, refused.is_some(), lookups),
                     entry,
                 )
             })
@@ -430,18 +431,18 @@ impl ManagedGateway {
         let excluded = own.find_map(|(_, entry)| entry.excluded.clone());
         // A ListenerSet may belong to someone else, so it never displaces the Gateway.
         let is_displaced = entries.iter().any(|(listener, entry)| {
-            let port_config = made.port_configs.get(&entry.socket());
+            let port_config = translation.port_configs.get(&entry.socket());
             entry.set.is_none()
                 && entry.accepted.status == "True"
                 && (entry.excluded.is_some()
                     || port_config.is_some_and(|port_config| conflicting_listener(port_config, listener).is_some()))
         });
-        let (way, beside) = place.access_paths(is_displaced);
+        let (access_path, beside) = exposure.access_paths(is_displaced);
         let mut states: Vec<(Option<usize>, DesiredListenerStatus)> = Vec::new();
         for (listener, entry) in entries {
             states.push((
                 entry.set,
-                entry.program(&listener, (way, beside), refused.is_some(), made),
+                entry.program(&listener, (access_path, beside), refused.is_some(), translation),
             ));
         }
         let of = |number: Option<usize>| {
@@ -453,11 +454,11 @@ impl ManagedGateway {
         let is_open = states.iter().any(|(_, listener)| listener.has_condition("Programmed"));
         let all = of(None).count();
         // It is about to get a Service. Until then, the nodes' addresses would lead clients to another Gateway.
-        let is_moving = is_displaced && matches!(way, AccessPath::Nodes(_));
+        let is_moving = is_displaced && matches!(access_path, AccessPath::Nodes(_));
         let mut addresses = if is_moving {
             Vec::new()
         } else {
-            way.addresses().to_vec()
+            access_path.addresses().to_vec()
         };
         let accepted = match refused {
             Some(refused) => refused,
@@ -472,15 +473,12 @@ impl ManagedGateway {
         if !named.is_empty() && named.len() == wanted.len() {
             addresses.retain(|address| named.contains(&address));
         }
-        let has_too_many = named.len() > 1 && matches!(place, GatewayExposure::Pool(_));
+        let has_too_many = named.len() > 1 && matches!(exposure, GatewayExposure::Pool(_));
         let missing = named.into_iter().find(|value| !addresses.contains(value));
         let programmed = match missing {
             _ if accepted.status != "True" => DesiredCondition::unsatisfied("Programmed", "Invalid", "see the Accepted condition"),
             Some(missing) => {
-                let message = match has_too_many {
-                    true => "a Gateway gets one address from the pool; keep one entry in spec.addresses, and create another Gateway for each other address".to_owned(),
-                    false => format!("{missing} has not been assigned; if this persists, it is in use or not one of the cluster's addresses"),
-                };
+                let message = if has_too_many { "a Gateway gets one address from the pool; keep one entry in spec.addresses, and create another Gateway for each other address".to_owned() } else { format!("{missing} has not been assigned; if this persists, it is in use or not one of the cluster's addresses") };
                 DesiredCondition::unsatisfied("Programmed", "AddressNotUsable", message)
             }
             None if addresses.is_empty() => {
@@ -488,7 +486,7 @@ impl ManagedGateway {
                 DesiredCondition::unsatisfied("Programmed", "AddressNotAssigned", message)
             }
             None if !is_open => DesiredCondition::unsatisfied("Programmed", "Invalid", "no listener is valid"),
-            None if excluded.is_some() && matches!(way, AccessPath::Own(_)) => DesiredCondition {
+            None if excluded.is_some() && matches!(access_path, AccessPath::Own(_)) => DesiredCondition {
                 message: format!("this address is only reachable inside the cluster: {}", excluded.unwrap_or_default()),
                 ..DesiredCondition::satisfied("Programmed", "Programmed")
             },
@@ -520,7 +518,8 @@ impl ManagedGateway {
             let conditions = set.conditions(&listeners, is_accepted);
             attached += usize::from(conditions[0].status == "True");
             let status = DesiredStatus::Set(conditions, listeners);
-            made.statuses
+            translation
+                .statuses
                 .push(StatusReport::new("listenersets", &set.object.metadata, status));
         }
         let status = DesiredStatus::Gateway {
@@ -529,7 +528,8 @@ impl ManagedGateway {
             listeners: of(None).cloned().collect(),
             sets: attached,
         };
-        made.statuses
+        translation
+            .statuses
             .push(StatusReport::new("gateways", &self.gateway.metadata, status));
     }
 
@@ -571,13 +571,14 @@ impl AttachedListenerSet {
             good if good == listeners.len() => "Accepted",
             _ => "ListenersNotValid",
         };
-        let programmed = match listeners.iter().any(|listener| listener.has_condition("Programmed")) {
-            true => DesiredCondition::satisfied("Programmed", "Programmed"),
-            false => DesiredCondition::unsatisfied(
+        let programmed = if listeners.iter().any(|listener| listener.has_condition("Programmed")) {
+            DesiredCondition::satisfied("Programmed", "Programmed")
+        } else {
+            DesiredCondition::unsatisfied(
                 "Programmed",
                 "Pending",
                 "no listener is programmed yet: see their conditions",
-            ),
+            )
         };
         vec![DesiredCondition::satisfied("Accepted", accepted), programmed]
     }
@@ -626,16 +627,15 @@ impl ListenerState {
             [] => possible.to_vec(),
             _ => possible.iter().copied().filter(|kind| is_wanted(kind)).collect(),
         };
-        let resolved = match kinds.len() < wanted.len() {
-            false => DesiredCondition::satisfied("ResolvedRefs", "ResolvedRefs"),
-            true => {
-                let message = format!(
-                    "allowedRoutes.kinds: {} only supports {}",
-                    spec.protocol,
-                    possible.join(" and ")
-                );
-                DesiredCondition::unsatisfied("ResolvedRefs", "InvalidRouteKinds", message)
-            }
+        let resolved = if kinds.len() < wanted.len() {
+            let message = format!(
+                "allowedRoutes.kinds: {} only supports {}",
+                spec.protocol,
+                possible.join(" and ")
+            );
+            DesiredCondition::unsatisfied("ResolvedRefs", "InvalidRouteKinds", message)
+        } else {
+            DesiredCondition::satisfied("ResolvedRefs", "ResolvedRefs")
         };
         let accepted = match possible {
             [] => {
@@ -687,7 +687,7 @@ impl ListenerState {
                 Some(route) => ListenerHandler::Bytes(route.backends),
                 None => ListenerHandler::Nothing,
             },
-            ("HTTPS" | "TLS", None) => ListenerHandler::Waits,
+            ("HTTPS" | "TLS", None) => ListenerHandler::AwaitingCertificate,
             _ => ListenerHandler::Nothing,
         }
     }
@@ -707,7 +707,7 @@ impl ListenerState {
         gateway: &ObjectKey,
         namespace: &str,
         is_refused: bool,
-        around: &ClusterLookups<'_>,
+        lookups: &ClusterLookups<'_>,
     ) -> PlanListener {
         let is_good = self.accepted.status == "True" && !is_refused;
         PlanListener {
@@ -722,7 +722,7 @@ impl ListenerState {
             is_guarded: self.is_guarded,
             namespace: namespace.to_owned(),
             gateway_namespace: gateway.namespace.clone(),
-            owners: around.sharing.owners.clone(),
+            owners: lookups.sharing.owners.clone(),
             is_shared: false,
         }
     }
@@ -731,9 +731,9 @@ impl ListenerState {
     fn program(
         mut self,
         listener: &PlanListener,
-        (way, beside): (AccessPath<'_>, Option<AccessPath<'_>>),
+        (access_path, beside): (AccessPath<'_>, Option<AccessPath<'_>>),
         is_refused: bool,
-        made: &mut Translation,
+        translation: &mut Translation,
     ) -> DesiredListenerStatus {
         let socket = self.socket();
         let is_good = self.accepted.status == "True" && !is_refused;
@@ -742,8 +742,9 @@ impl ListenerState {
             (serves, self.spec.protocol.as_str()),
             (ListenerHandler::Nothing, "TCP" | "UDP")
         );
-        let can_serve = !matches!(serves, ListenerHandler::Nothing | ListenerHandler::Waits) || is_waiting;
-        let mut programmed = match (is_good, can_serve, way.local_socket(socket)) {
+        let can_serve =
+            !matches!(serves, ListenerHandler::Nothing | ListenerHandler::AwaitingCertificate) || is_waiting;
+        let mut programmed = match (is_good, can_serve, access_path.local_socket(socket)) {
             (false, ..) => DesiredCondition::unsatisfied(
                 "Programmed",
                 self.conflict.unwrap_or("Invalid"),
@@ -758,11 +759,11 @@ impl ListenerState {
             _ => DesiredCondition::satisfied("Programmed", "Programmed"),
         };
         if self.conflict.is_none() {
-            let mut put = |way: AccessPath<'_>| match (way, &self.excluded) {
+            let mut put = |access_path: AccessPath<'_>| match (access_path, &self.excluded) {
                 (AccessPath::Nodes(_), Some(reason)) => Err(reason.clone()),
-                _ => way.add_listener(&mut made.port_configs, socket, listener),
+                _ => access_path.add_listener(&mut translation.port_configs, socket, listener),
             };
-            if let Err(error) = put(way)
+            if let Err(error) = put(access_path)
                 && self.accepted.status == "True"
             {
                 // This reason tells kube-controller-manager that the Gateway needs its own Service.
@@ -801,7 +802,7 @@ fn resolve_certificate(
     reference: &Reference,
     from: ReferenceSource<'_>,
     objects: &GatewayApiObjects,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
     read: &mut CertificateCache,
 ) -> Result<Arc<CertifiedKey>, UnresolvedRef> {
     let lost = |reason, message| UnresolvedRef { reason, message };
@@ -810,7 +811,7 @@ fn resolve_certificate(
         return Err(lost("InvalidCertificateRef", message));
     }
     let key = check_reference_grant(reference, "Secret", from, objects)?;
-    let pair = read.get(&key, (around.secret)(&key));
+    let pair = read.get(&key, (lookups.secret)(&key));
     pair.map_err(|error| lost("InvalidCertificateRef", format!("Secret {key}: {error}")))
 }
 
@@ -819,7 +820,7 @@ fn resolve_ca_bundle(
     reference: &Reference,
     from: ReferenceSource<'_>,
     objects: &GatewayApiObjects,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
 ) -> Result<CaBundle, UnresolvedRef> {
     if !reference.is_kind("", "ConfigMap", ("", "ConfigMap")) {
         return Err(UnresolvedRef {
@@ -831,7 +832,7 @@ fn resolve_ca_bundle(
         });
     }
     let key = check_reference_grant(reference, "ConfigMap", from, objects)?;
-    super::policies::read_ca_bundle(&key, around).map_err(|message| UnresolvedRef {
+    super::policies::read_ca_bundle(&key, lookups).map_err(|message| UnresolvedRef {
         reason: "InvalidCACertificateRef",
         message,
     })
@@ -849,14 +850,15 @@ fn check_reference_grant(
         namespace,
         name: &reference.name,
     };
-    match grants::is_granted(&objects.grants, from, to) {
-        true => Ok(ObjectKey::new(namespace, reference.name.clone())),
-        false => Err(UnresolvedRef {
+    if grants::is_granted(&objects.grants, from, to) {
+        Ok(ObjectKey::new(namespace, reference.name.clone()))
+    } else {
+        Err(UnresolvedRef {
             reason: "RefNotPermitted",
             message: format!(
                 "{kind} {namespace}/{}: no ReferenceGrant in its namespace allows this reference",
                 reference.name
             ),
-        }),
+        })
     }
 }

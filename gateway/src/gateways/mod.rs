@@ -65,7 +65,7 @@ pub struct ClusterLookups<'a> {
     pub secret: &'a dyn Fn(&ObjectKey) -> Option<Arc<Secret>>,
     pub config_map: &'a dyn Fn(&ObjectKey) -> Option<Arc<ConfigMap>>,
     pub namespace: &'a dyn Fn(&str) -> Option<Arc<Namespace>>,
-    pub place: &'a dyn Fn(&ObjectKey) -> GatewayExposure,
+    pub exposure: &'a dyn Fn(&ObjectKey) -> GatewayExposure,
     /// The other users of the nodes' addresses.
     pub sharing: &'a SharedAddressPolicy,
 }
@@ -96,12 +96,12 @@ impl Translation {
             return;
         }
         let by_host = &mut self.port_configs.entry(socket).or_default().rejected_listeners;
-        let known = by_host.entry(listener.hosts.key().to_owned()).or_default();
+        let rejected = by_host.entry(listener.hosts.key().to_owned()).or_default();
         let is_equivalent = |other: &PlanListener| {
             other.namespace == listener.namespace && other.gateway_namespace == listener.gateway_namespace
         };
-        if !known.iter().any(is_equivalent) {
-            known.push(listener);
+        if !rejected.iter().any(is_equivalent) {
+            rejected.push(listener);
         }
     }
 }
@@ -140,7 +140,7 @@ fn check_decoded<S>(object: &GatewayApiObject<S>) -> Result<(), Rejection> {
 
 pub fn translate(
     mut objects: GatewayApiObjects,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
     kept: TranslationCaches<'_>,
     read: &mut CertificateCache,
 ) -> Translation {
@@ -150,7 +150,7 @@ pub fn translate(
     objects
         .grants
         .sort_by(|a, b| a.metadata.namespace.cmp(&b.metadata.namespace));
-    let mut made = Translation::default();
+    let mut translation = Translation::default();
     let classes: HashMap<&str, bool> = objects
         .classes
         .iter()
@@ -171,7 +171,7 @@ pub fn translate(
                 DesiredCondition::satisfied("SupportedVersion", "SupportedVersion"),
             ];
             let report = StatusReport::new("gatewayclasses", &class.metadata, DesiredStatus::Class(conditions));
-            made.statuses.push(report);
+            translation.statuses.push(report);
             (name, is_good)
         })
         .collect();
@@ -185,31 +185,32 @@ pub fn translate(
     let mut fronts = Vec::new();
     for gateway in ours {
         let sets = sets.get(&gateway.key()).map_or(&[][..], Vec::as_slice);
-        let mut front = ManagedGateway::new(gateway, sets, around, &listener_counts);
-        front.resolve_certificates(&objects, around, kept, read, &budgets);
+        let mut front = ManagedGateway::new(gateway, sets, lookups, &listener_counts);
+        front.resolve_certificates(&objects, lookups, kept, read, &budgets);
         fronts.push(front);
     }
-    let policies = policies::BackendTlsPolicies::evaluate(&objects, around, &budgets);
+    let policies = policies::BackendTlsPolicies::evaluate(&objects, lookups, &budgets);
     let mut used = policies::GatewaysByService::default();
-    let statuses = routes::attach(&objects, around, kept, &policies, &mut used, &mut fronts, &budgets);
-    made.statuses.extend(statuses);
-    made.statuses.extend(policies.statuses(&used));
+    let statuses = routes::attach(&objects, lookups, kept, &policies, &mut used, &mut fronts, &budgets);
+    translation.statuses.extend(statuses);
+    translation.statuses.extend(policies.statuses(&used));
     let mut rejected = Vec::new();
     for front in fronts {
-        rejected.extend(front.rejected_listeners(around));
-        front.finish(&mut made, around);
+        rejected.extend(front.rejected_listeners(lookups));
+        front.finish(&mut translation, lookups);
     }
     let is_open = |listener: &PlanListener| !matches!(listener.serves, ListenerHandler::Nothing);
-    made.port_configs
+    translation
+        .port_configs
         .retain(|_, port_config| port_config.listeners.iter().any(is_open));
-    for port_config in made.port_configs.values_mut() {
+    for port_config in translation.port_configs.values_mut() {
         // The sort is stable, so the older Gateway's listeners come first.
         port_config
             .listeners
             .sort_by_key(|listener| std::cmp::Reverse(listener.hosts.specificity()));
     }
     for (socket, listener) in rejected {
-        made.add_rejected_listener(socket, listener, around.sharing);
+        translation.add_rejected_listener(socket, listener, lookups.sharing);
     }
-    made
+    translation
 }

@@ -127,12 +127,13 @@ impl AnyRoute {
         } = parsed;
         let mut conditions = vec![resolved];
         if let Some(first) = dropped.first() {
-            match dropped.len() == count {
-                true => conditions.insert(0, DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", first)),
-                false => conditions.push(DesiredCondition {
+            if dropped.len() == count {
+                conditions.insert(0, DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", first))
+            } else {
+                conditions.push(DesiredCondition {
                     message: format!("Dropped Rule: {first}"),
                     ..DesiredCondition::satisfied("PartiallyInvalid", "UnsupportedValue")
-                }),
+                })
             }
         }
         (TranslatedRoute::Rules(ranked(rules, position)), conditions)
@@ -198,7 +199,7 @@ fn translate_stream_route(
     position: usize,
     finder: &mut BackendResolver<'_>,
 ) -> (TranslatedRoute, Vec<DesiredCondition>) {
-    let speaks = if kind == "UDPRoute" {
+    let protocol = if kind == "UDPRoute" {
         BackendProtocol::Udp
     } else {
         BackendProtocol::Tcp
@@ -210,7 +211,7 @@ fn translate_stream_route(
             kind: owner.kind,
             namespace: &owner.key.namespace,
         };
-        let service = finder.resolve(from, backend, speaks).unwrap_or_else(|problem| {
+        let service = finder.resolve(from, backend, protocol).unwrap_or_else(|problem| {
             resolved = DesiredCondition::unsatisfied("ResolvedRefs", problem.reason, problem.message);
             None
         });
@@ -231,7 +232,7 @@ fn translate_stream_route(
 /// Attaches routes to listeners and returns each route's status.
 pub(crate) fn attach(
     objects: &GatewayApiObjects,
-    around: &ClusterLookups<'_>,
+    cluster_lookups: &ClusterLookups<'_>,
     kept: TranslationCaches<'_>,
     policies: &BackendTlsPolicies,
     used: &mut GatewaysByService,
@@ -250,7 +251,7 @@ pub(crate) fn attach(
     let grpc = objects.grpc.iter().cloned().map(AnyRoute::Grpc);
     let mut routes: Vec<AnyRoute> = http.chain(grpc).chain(streams).collect();
     routes.sort_by_cached_key(AnyRoute::precedence);
-    let places: HashMap<ObjectKey, usize> = fronts
+    let indexes: HashMap<ObjectKey, usize> = fronts
         .iter()
         .enumerate()
         .map(|(number, front)| (front.key.clone(), number))
@@ -279,25 +280,25 @@ pub(crate) fn attach(
         for parent in route.parents() {
             let namespace = parent.namespace.as_deref().unwrap_or(&key.namespace);
             let named = ObjectKey::new(namespace, parent.name.clone());
-            let place = match parent.kind.as_deref().unwrap_or("Gateway") {
+            let target = match parent.kind.as_deref().unwrap_or("Gateway") {
                 _ if parent.group.as_deref().unwrap_or(GROUP) != GROUP => None,
-                "Gateway" => places.get(&named).map(|front| (*front, None)),
+                "Gateway" => indexes.get(&named).map(|front| (*front, None)),
                 "ListenerSet" => sets.get(&named).map(|(front, set)| (*front, Some(*set))),
                 _ => None,
             };
-            let Some((number, set)) = place else { continue };
+            let Some((number, set)) = target else { continue };
             parents.push(Parent {
                 reference: parent,
                 gateway: number,
-                listeners: select_listeners(&attacher.fronts[number], set, parent, route, &key, around),
+                listeners: select_listeners(&attacher.fronts[number], set, parent, route, &key, cluster_lookups),
             });
         }
         let budget = budgets.for_object(&key.namespace);
-        let attached = around.within_budget(&budget, |lookups| {
+        let attached = cluster_lookups.within_budget(&budget, |lookups| {
             attacher.attach(route, &key, position, &parents, lookups, &budget)
         });
         let conditions = attached.unwrap_or_else(|rejection| {
-            attacher.block(route, &key, position, &parents, &around.sharing.owners);
+            attacher.block(route, &key, position, &parents, &cluster_lookups.sharing.owners);
             let rejected = match route.decode_error() {
                 Some(fault) => DesiredCondition::unsatisfied("Accepted", "UnsupportedValue", fault),
                 None => DesiredCondition::rejected(rejection, "rules, hostnames and regular expressions"),
@@ -369,7 +370,7 @@ impl RouteAttacher<'_> {
                 budget.charge(route.base_cost())?;
                 let mut resolver = BackendResolver {
                     objects: self.objects,
-                    around: lookups,
+                    lookups,
                     kept: self.kept,
                     policies: self.policies,
                     budget,
@@ -454,7 +455,7 @@ fn select_listeners(
     parent: &Reference,
     route: &AnyRoute,
     key: &ObjectKey,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
 ) -> Result<Vec<usize>, DesiredCondition> {
     let section = parent.section_name.as_deref().filter(|name| !name.is_empty());
     let mut selected: Vec<usize> = front.listeners_of(set).collect();
@@ -471,7 +472,10 @@ fn select_listeners(
     }
     selected.retain(|index| {
         let entry = &front.entries[*index];
-        entry.kinds.contains(&route.kind()) && entry.namespaces.allows(front.namespace_of(set), &key.namespace, around)
+        entry.kinds.contains(&route.kind())
+            && entry
+                .namespaces
+                .allows(front.namespace_of(set), &key.namespace, lookups)
     });
     if selected.is_empty() {
         let message = format!("no listener allows a {} from namespace {}", route.kind(), key.namespace);
@@ -492,11 +496,13 @@ fn attach_to_listeners(
     key: &ObjectKey,
     does: &TranslatedRoute,
     is_bad: bool,
-    around: &ClusterLookups<'_>,
+    lookups: &ClusterLookups<'_>,
 ) -> DesiredCondition {
     let hosts = route.hosts();
-    let (mut is_there, mut older, mut forbidden) = (false, None, None);
-    let owners = &around.sharing.owners;
+    let mut is_attached = false;
+    let mut older = None;
+    let mut forbidden = None;
+    let owners = &lookups.sharing.owners;
     for index in listeners {
         let entry = &mut front.entries[*index];
         let mut common = Vec::new();
@@ -525,7 +531,7 @@ fn attach_to_listeners(
             ));
             continue;
         }
-        is_there = true;
+        is_attached = true;
         if is_bad {
             // Only rules that return 503 are left.
             if let TranslatedRoute::Rules(rules) = does {
@@ -553,7 +559,7 @@ fn attach_to_listeners(
             }
         }
     }
-    match (is_there, older) {
+    match (is_attached, older) {
         (true, _) => DesiredCondition::satisfied("Accepted", "Accepted"),
         (false, Some(older)) => DesiredCondition::unsatisfied("Accepted", "Conflicted", older),
         (false, None) => match forbidden {

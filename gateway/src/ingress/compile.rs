@@ -18,7 +18,7 @@ use crate::costs::{self, charged};
 use crate::patterns::Anchoring;
 use crate::rule_groups::Rank;
 use crate::rules::PathMatcher;
-use crate::services::ServicePortRef;
+use crate::services::{PortSelector, ServicePortRef};
 
 pub(super) struct CompiledIngress<'a> {
     pub ingress: &'a Ingress,
@@ -58,7 +58,7 @@ impl CompiledPath<'_> {
         let (class, length, yields) = match &self.matcher {
             PathMatcher::One(_) => (1, 0, false),
             PathMatcher::Below(path) | PathMatcher::StartsWith(path) => (2, path.len(), false),
-            PathMatcher::Like(_) | PathMatcher::Uncompiled { .. } => (2, self.written.len(), true),
+            PathMatcher::Regex(_) | PathMatcher::Uncompiled { .. } => (2, self.written.len(), true),
             PathMatcher::Rest => (3, 0, false),
         };
         Rank {
@@ -299,7 +299,7 @@ impl<'a> CompiledIngress<'a> {
                     let pattern = context.patterns.compile(written, Anchoring::PathPrefix, budget);
                     budget.check()?;
                     match pattern {
-                        Ok(pattern) => matcher = PathMatcher::Like(pattern),
+                        Ok(pattern) => matcher = PathMatcher::Regex(pattern),
                         Err(mut error) => {
                             if self.annotations.restricts_access() {
                                 error += ". Paths with the same literal prefix return 503 until it is corrected";
@@ -429,8 +429,8 @@ pub(super) fn backend_port(backend: &IngressBackend, namespace: &str) -> Option<
         is_udp: false,
         service: ObjectKey::new(namespace, service.name.clone()),
         port: match named {
-            Some(name) => Err(name),
-            None => Ok(port.number?),
+            Some(name) => PortSelector::Name(name),
+            None => PortSelector::Number(port.number?),
         },
     })
 }

@@ -54,7 +54,7 @@ fn responders<const N: usize>(objects: &[String], events: &[&'static str], urls:
 
 #[test]
 fn ingress_gets_no_request_for_another_namespaces_host() {
-    let theirs = |place: &str, annotations: &str| ingress("other/theirs", place, annotations);
+    let theirs = |url: &str, annotations: &str| ingress("other/theirs", url, annotations);
     let taken = &["HostTaken"][..];
     for (tenant, events) in [
         (theirs("shop.a.test/", ""), taken),
@@ -98,9 +98,9 @@ fn waiting_ingress_does_not_get_a_held_host() {
         world.has_pool = has_pool;
         let (table, events) = world.table();
         let mut all = events.iter();
-        let is_told = all.any(|event| event.reason == "HostTaken" && event.message.contains("held for it until"));
+        let is_reported = all.any(|event| event.reason == "HostTaken" && event.message.contains("held for it until"));
         assert_eq!(
-            (table.has_host("shop.test"), is_told),
+            (table.has_host("shop.test"), is_reported),
             (!is_held, is_held),
             "{namespace}: {line}"
         );
@@ -197,10 +197,10 @@ fn listener_for_a_taken_host_is_reported_unless_it_has_its_own_address() {
     assert_eq!(world.table().1, []);
     world.has_pool = false;
     world.add(&ledger("shop.test shop"));
-    let told = world.condition_summary("gateways", "other/front");
+    let conditions = world.condition_summary("gateways", "other/front");
     assert!(
-        told.contains(&"web: Accepted=False/PortUnavailable".to_owned()),
-        "{told:?}"
+        conditions.contains(&"web: Accepted=False/PortUnavailable".to_owned()),
+        "{conditions:?}"
     );
 }
 
@@ -284,7 +284,7 @@ fn endpoint_cannot_reach_node_loopback_through_another_address_type() {
             &slices,
             &gateway::services::ServicePortRef {
                 service: api::ObjectKey::new("shop", "web"),
-                port: Ok(80),
+                port: gateway::services::PortSelector::Number(80),
                 is_udp: false,
             },
             &gateway::endpoints::NodeTopology::default(),

@@ -24,7 +24,7 @@ const HOP_LIMIT: u8 = 255;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NeighborMessage {
     /// A request for the owner of an address.
-    Asks {
+    Solicitation {
         wanted: IpAddr,
         /// The requester; unspecified in a probe by a host that is about to take the address.
         by: IpAddr,
@@ -41,12 +41,13 @@ pub(crate) fn read_arp(packet: &[u8]) -> Option<NeighborMessage> {
         let octets: [u8; 4] = addresses[at..at + 4].try_into().unwrap_or_default();
         Ipv4Addr::from(octets)
     };
-    let (sender, target) = (ipv4(6), ipv4(16));
+    let sender = ipv4(6);
+    let target = ipv4(16);
     if *head != ARP_HEAD {
         return None;
     }
     match u16::from_be_bytes(*operation) {
-        REQUEST if sender != target => Some(NeighborMessage::Asks {
+        REQUEST if sender != target => Some(NeighborMessage::Solicitation {
             wanted: target.into(),
             by: sender.into(),
         }),
@@ -73,9 +74,10 @@ pub(crate) fn read_ndp(packet: &[u8]) -> Option<NeighborMessage> {
         return None;
     }
     let ipv6 = |bytes: &[u8]| Ipv6Addr::from(<[u8; 16]>::try_from(bytes).unwrap_or_default());
-    let (by, target) = (ipv6(&head[8..24]), ipv6(&message[8..24]));
+    let by = ipv6(&head[8..24]);
+    let target = ipv6(&message[8..24]);
     match message[0] {
-        SOLICITATION => Some(NeighborMessage::Asks {
+        SOLICITATION => Some(NeighborMessage::Solicitation {
             wanted: target.into(),
             by: by.into(),
         }),
@@ -132,12 +134,13 @@ pub(crate) fn reply(address: IpAddr, own: Mac, source: Option<Ipv6Addr>, by: IpA
         (IpAddr::V6(address), IpAddr::V6(by)) => {
             let source = source.unwrap_or(address);
             // A probing host has no address to reply to (RFC 4861, 7.2.4).
-            Some(match by.is_unspecified() {
-                true => (
+            Some(if by.is_unspecified() {
+                (
                     multicast(ALL_NODES),
                     advertisement(source, ALL_NODES, address, own, OVERRIDE),
-                ),
-                false => (asker, advertisement(source, by, address, own, SOLICITED | OVERRIDE)),
+                )
+            } else {
+                (asker, advertisement(source, by, address, own, SOLICITED | OVERRIDE))
             })
         }
         _ => None,
@@ -192,8 +195,8 @@ mod tests {
 
     #[test]
     fn reply_goes_to_the_requester() {
-        let asked = arp(REQUEST, (OTHER, [10, 0, 0, 9].into()), ([0; 6], [10, 0, 0, 200].into()));
-        let Some(NeighborMessage::Asks { wanted, by }) = read_arp(&asked) else {
+        let request = arp(REQUEST, (OTHER, [10, 0, 0, 9].into()), ([0; 6], [10, 0, 0, 200].into()));
+        let Some(NeighborMessage::Solicitation { wanted, by }) = read_arp(&request) else {
             panic!("a question")
         };
         assert_eq!((wanted, by), ([10, 0, 0, 200].into(), [10, 0, 0, 9].into()));
@@ -235,7 +238,10 @@ mod tests {
                 IpAddr::V4(_) => (read_arp, Ipv4Addr::UNSPECIFIED.into()),
                 IpAddr::V6(_) => (read_ndp, Ipv6Addr::UNSPECIFIED.into()),
             };
-            assert_eq!(read(&packet), Some(NeighborMessage::Asks { wanted: address, by }));
+            assert_eq!(
+                read(&packet),
+                Some(NeighborMessage::Solicitation { wanted: address, by })
+            );
         }
     }
 

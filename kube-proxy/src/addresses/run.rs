@@ -68,8 +68,8 @@ pub async fn run(
     let params = ListParams::namespace(namespace).fields(&format!("metadata.name={name}"));
     let settings = Informer::<ConfigMap>::new(&client, &params).start(&shutdown);
     // An older API server does not permit reading the settings.
-    let known = async { tokio::join!(caches.synced(), timeout(SETTINGS_SYNC_TIMEOUT, settings.synced())) };
-    if shutdown.run_until(known).await.is_none() {
+    let synced = async { tokio::join!(caches.synced(), timeout(SETTINGS_SYNC_TIMEOUT, settings.synced())) };
+    if shutdown.run_until(synced).await.is_none() {
         return;
     }
     let mut unreachable = wakes.unreachable.subscribe();
@@ -91,12 +91,12 @@ pub async fn run(
         link: None,
         reported: BTreeSet::new(),
         held: BTreeMap::new(),
-        places: Arc::default(),
+        last_candidates: Arc::default(),
         has_buried: false,
         is_idle: false,
         failed: 0,
         unready: 0,
-        trouble: FailureLog::new(
+        failure_log: FailureLog::new(
             "determine which nodes hold the cluster's virtual IPs",
             "check that kube-apiserver is running and reachable",
         ),
@@ -182,7 +182,7 @@ struct VipAnnouncer {
     /// The addresses that this node holds, and for how many ticks it has held each.
     held: BTreeMap<IpAddr, u32>,
     /// The candidate nodes for each address, as of the last tick.
-    places: Arc<VipCandidates>,
+    last_candidates: Arc<VipCandidates>,
     /// A probe has just found a holder dead.
     has_buried: bool,
     /// There are no addresses and no leftover Leases, so the API need not be polled.
@@ -191,7 +191,7 @@ struct VipAnnouncer {
     failed: u32,
     /// Consecutive ticks on which the local API server was not ready.
     unready: u32,
-    trouble: FailureLog,
+    failure_log: FailureLog,
     wrong_setting: FailureLog,
     rival: FailureLog,
     /// Another host has used one of the addresses since the last tick.
@@ -209,23 +209,23 @@ impl VipAnnouncer {
     }
 
     async fn tick(&mut self) {
-        let mut places = self.candidates().await;
-        if let Err(error) = self.check_links(&mut places).await {
+        let mut candidates = self.candidates().await;
+        if let Err(error) = self.check_links(&mut candidates).await {
             tracing::debug!(%error, "cannot read the state of the node's links");
         }
-        let places = Arc::new(places);
-        self.places = places.clone();
-        if places.is_empty() && self.is_idle {
+        let candidates = Arc::new(candidates);
+        self.last_candidates = candidates.clone();
+        if candidates.is_empty() && self.is_idle {
             return;
         }
-        let done = self.reconcile(&places).await;
+        let done = self.reconcile(&candidates).await;
         self.has_buried = false;
         self.failed = if done.is_ok() { 0 } else { self.failed.saturating_add(1) };
         match done {
-            Ok(()) => self.trouble.succeeded(),
+            Ok(()) => self.failure_log.succeeded(),
             // The API is briefly unavailable during a leader change.
             Err(_) if self.failed < LOG_FAILURE_AFTER_TICKS => {}
-            Err(error) => self.trouble.failed(&error),
+            Err(error) => self.failure_log.failed(&error),
         }
         if !std::mem::take(&mut self.is_disputed) {
             self.rival.succeeded();
@@ -233,8 +233,8 @@ impl VipAnnouncer {
         }
     }
 
-    async fn reconcile(&mut self, places: &VipCandidates) -> Result<(), String> {
-        if !places.is_empty() {
+    async fn reconcile(&mut self, candidates: &VipCandidates) -> Result<(), String> {
+        if !candidates.is_empty() {
             self.open_link()?;
         }
         let seen = match self.list().await {
@@ -247,14 +247,14 @@ impl VipAnnouncer {
         let leases = parse_leases(&seen);
         self.stand_ins.record_holders(&leases.holders);
         if !self.has_buried {
-            self.mark_dead_holders(places, &leases).await;
+            self.mark_dead_holders(candidates, &leases).await;
         }
-        let decision = self.contest.decide(places, &leases);
+        let decision = self.contest.decide(candidates, &leases);
         let mut held = decision.held;
         let is_claimed =
             |address: &IpAddr| held.contains(address) || decision.steps.contains(&LeaseAction::Take(*address));
         self.claimed_off_link = self.contest.off_link.iter().copied().filter(is_claimed).collect();
-        self.is_idle = places.is_empty() && decision.steps.is_empty();
+        self.is_idle = candidates.is_empty() && decision.steps.is_empty();
         let mut outcome = Ok(());
         let owners = self.probe_conflicts(&decision.steps, &seen).await?;
         for step in decision.steps {
@@ -283,15 +283,15 @@ impl VipAnnouncer {
     /// Keeps the addresses that this node holds, and adds those of unreachable nodes that nobody else answers for.
     async fn hold_without_leases(&mut self) -> Result<(), String> {
         let is_eligible = |address: &IpAddr| {
-            let places = self.places.get(address);
-            places.is_some_and(|places| places.iter().any(|place| place.node == self.node))
+            let candidates = self.last_candidates.get(address);
+            candidates.is_some_and(|candidates| candidates.iter().any(|candidate| candidate.node == self.node))
         };
         let mut held: BTreeSet<IpAddr> = self.held.keys().copied().filter(is_eligible).collect();
         let unreachable = self.wakes.unreachable.borrow().names.clone();
         let node_count = self.caches.nodes.list().len();
         let vacant = &self
             .stand_ins
-            .decide(&self.node, node_count, &self.places, &unreachable)
+            .decide(&self.node, node_count, &self.last_candidates, &unreachable)
             - &held;
         if let Some(link) = self.link.as_ref().filter(|_| !vacant.is_empty()) {
             let ports = self.ports(&vacant).await.map_err(|error| crate::error_chain(&error))?;
@@ -310,15 +310,15 @@ impl VipAnnouncer {
 
     /// Withdraws this node from the addresses whose network it has no link to. Its Leases would not show that, because
     /// they may be renewed over another interface.
-    async fn check_links(&mut self, places: &mut VipCandidates) -> Result<(), NetworkError> {
-        if places.is_empty() {
+    async fn check_links(&mut self, vip_candidates: &mut VipCandidates) -> Result<(), NetworkError> {
+        if vip_candidates.is_empty() {
             return Ok(());
         }
         let links = self.kernel.links().await?;
         let own = self.own_addresses();
         let mut carriers = BTreeMap::new();
         let mut unplugged = BTreeSet::new();
-        for address in places.keys() {
+        for address in vip_candidates.keys() {
             let devices = announce_devices(*address, &links, &own);
             for device in &devices {
                 if let Entry::Vacant(entry) = carriers.entry(*device) {
@@ -332,12 +332,15 @@ impl VipAnnouncer {
         for address in unplugged.difference(&self.unplugged) {
             tracing::warn!(%address, "cannot announce the virtual IP, because the interface to its network has no link");
         }
-        for (_, candidates) in places.iter_mut().filter(|(address, _)| unplugged.contains(address)) {
-            candidates.retain(|place| place.node != self.node);
+        for (_, candidates) in vip_candidates
+            .iter_mut()
+            .filter(|(address, _)| unplugged.contains(address))
+        {
+            candidates.retain(|candidate| candidate.node != self.node);
         }
         self.unplugged = unplugged;
         let is_off_link = |address: &IpAddr| announce_devices(*address, &links, &[]).is_empty();
-        self.contest.off_link = places.keys().copied().filter(is_off_link).collect();
+        self.contest.off_link = vip_candidates.keys().copied().filter(is_off_link).collect();
         Ok(())
     }
 
@@ -352,15 +355,17 @@ impl VipAnnouncer {
         if self.contest.is_next()
             && let Ok(Ok(seen)) = timeout(TICK_INTERVAL / 2, self.list()).await
         {
-            self.has_buried = self.mark_dead_holders(&self.places.clone(), &parse_leases(&seen)).await;
+            self.has_buried = self
+                .mark_dead_holders(&self.last_candidates.clone(), &parse_leases(&seen))
+                .await;
         }
         self.has_buried
     }
 
     /// Probes holders whose heartbeat is late. Returns whether any is dead.
-    async fn mark_dead_holders(&mut self, places: &VipCandidates, leases: &LeaseSnapshot) -> bool {
+    async fn mark_dead_holders(&mut self, candidates: &VipCandidates, leases: &LeaseSnapshot) -> bool {
         let mut has_buried = false;
-        for suspect in self.contest.suspects(places, leases) {
+        for suspect in self.contest.suspects(candidates, leases) {
             let is_unreachable = self.wakes.unreachable.borrow().names.contains(suspect);
             // An answer on the link outweighs the probes, which also fail between two healthy nodes.
             if self.is_node_dead(suspect).await.unwrap_or(is_unreachable) {
@@ -432,14 +437,14 @@ impl VipAnnouncer {
                     .event(&**service, EventType::Warning, "AddressConflict", message);
             }
         }
-        let is_news = self.rival.record_failure(&error);
-        if is_news {
+        let is_new = self.rival.record_failure(&error);
+        if is_new {
             tracing::warn!(
                 error,
                 "a host outside the cluster is using a virtual IP of the cluster: remove it from that host, or from the cluster's settings"
             );
         }
-        is_news
+        is_new
     }
 
     /// Handles another host's claim to addresses held here: keeps only those whose Lease names this node.
@@ -496,9 +501,10 @@ impl VipAnnouncer {
     async fn candidates(&mut self) -> VipCandidates {
         let nodes = self.caches.nodes.list();
         let slices = |service: &api::core::v1::Service| self.caches.slices(service.namespace(), service.name());
-        let mut places = match self.announces_services {
-            true => candidates::for_services(&self.caches.services.list(), &nodes, slices),
-            false => VipCandidates::new(),
+        let mut candidates = if self.announces_services {
+            candidates::for_services(&self.caches.services.list(), &nodes, slices)
+        } else {
+            VipCandidates::new()
         };
         let address = self.api_address();
         let slices = match address {
@@ -511,8 +517,8 @@ impl VipAnnouncer {
         let mut frontend = None;
         if let Some(address) = address {
             let mut of_api = candidates::for_api(address, &nodes, &slices);
-            of_api.retain(|place| ready.is_some() || place.node != self.node);
-            places.insert(address, of_api);
+            of_api.retain(|candidate| ready.is_some() || candidate.node != self.node);
+            candidates.insert(address, of_api);
             frontend = match ready {
                 Some(server) => Some((SocketAddr::new(address, server.port()), server)),
                 None => self.draining_frontend(address).await,
@@ -527,7 +533,7 @@ impl VipAnnouncer {
         if before != frontend {
             self.wakes.rules.notify_one();
         }
-        places
+        candidates
     }
 
     /// The frontend and backend to keep while the local API server is draining.
@@ -754,7 +760,7 @@ fn parse_leases(seen: &LeasesByName) -> LeaseSnapshot {
             leases.holders.insert(address, holder.unwrap_or_default());
         } else if let Some(node) = name.strip_prefix(NODE_LEASE_PREFIX) {
             leases
-                .signs
+                .heartbeats
                 .insert(node.to_owned(), lease.resource_version().to_owned());
             if let Some(text) = lease.annotations().get(OFF_LINK_ANNOTATION) {
                 let addresses = text.split(',').filter_map(|address| address.parse().ok());
@@ -787,7 +793,7 @@ impl LocalApiServerProbe {
     /// Returns `address` if the server there is ready.
     async fn ready(&mut self, address: Option<SocketAddr>) -> Option<SocketAddr> {
         let address = address?;
-        if self.client.as_ref().is_none_or(|(known, _)| *known != address) {
+        if self.client.as_ref().is_none_or(|(connected, _)| *connected != address) {
             let target = client::Config {
                 servers: [address.to_string()].into(),
                 ..self.target.clone()

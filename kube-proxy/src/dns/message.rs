@@ -103,7 +103,8 @@ fn answer(mut response: Message, limit: usize, zone: &ClusterZone, directory: &d
     response.metadata.authoritative = true;
     let mut may_rewrite = true;
     for aliases in 0..=MAX_ALIASES {
-        let (name, kind) = (question.name(), question.query_type());
+        let name = question.name();
+        let kind = question.query_type();
         let overridden = zone.overrides.answer(name, kind, &zone.apex, may_rewrite);
         // Only once, because the target of `*.example -> *.internal.example` would match again.
         may_rewrite &= overridden.is_none();
@@ -226,8 +227,8 @@ fn truncate_response(message: &Message, limit: usize) -> DnsAction {
         shorter.to_vec().ok().filter(|packet| packet.len() <= limit)
     };
     let counts: Vec<usize> = (0..=message.answers.len()).collect();
-    let most = counts.partition_point(|count| shortened(*count).is_some());
-    let packet = most.checked_sub(1).and_then(shortened);
+    let fitting = counts.partition_point(|count| shortened(*count).is_some());
+    let packet = fitting.checked_sub(1).and_then(shortened);
     let packet = packet.or_else(|| message.truncate().to_vec().ok());
     packet.map_or(DnsAction::Ignore, DnsAction::Reply)
 }

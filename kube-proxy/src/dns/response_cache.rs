@@ -27,7 +27,7 @@ type QueryKey = (DnsTransport, Vec<u8>);
 struct CachedDnsResponse {
     packet: Vec<u8>,
     /// Offsets of the TTL fields in the packet.
-    lives: Vec<usize>,
+    ttl_offsets: Vec<usize>,
     since: Instant,
     until: Instant,
 }
@@ -41,23 +41,23 @@ impl DnsResponseCache {
         let mut packet = kept.packet.clone();
         packet.get_mut(..2)?.copy_from_slice(question.get(..2)?);
         let age = u32::try_from(now.duration_since(kept.since).as_secs()).unwrap_or(u32::MAX);
-        for at in &kept.lives {
-            let life = read_u32(&packet, *at)?.saturating_sub(age);
-            packet.get_mut(*at..at + 4)?.copy_from_slice(&life.to_be_bytes());
+        for at in &kept.ttl_offsets {
+            let ttl = read_u32(&packet, *at)?.saturating_sub(age);
+            packet.get_mut(*at..at + 4)?.copy_from_slice(&ttl.to_be_bytes());
         }
         Some(packet)
     }
 
     /// Caches a response if it has a non-zero TTL.
     pub(super) fn put(&self, question: &[u8], transport: DnsTransport, answer: &[u8], now: Instant) {
-        let Some((lives, life)) = parse_ttls(answer).filter(|(_, life)| !life.is_zero()) else {
+        let Some((ttl_offsets, ttl)) = parse_ttls(answer).filter(|(_, ttl)| !ttl.is_zero()) else {
             return;
         };
         let kept = CachedDnsResponse {
             packet: answer.to_vec(),
-            lives,
+            ttl_offsets,
             since: now,
-            until: now + life.min(MAX_TTL),
+            until: now + ttl.min(MAX_TTL),
         };
         let mut all = self.0.lock();
         if all.len() >= MAX_ENTRIES {
@@ -98,13 +98,16 @@ fn parse_ttls(packet: &[u8]) -> Option<(Vec<usize>, Duration)> {
             *packet.get(at + 1)?,
         ])))
     };
-    let (questions, answers) = (count(4)?, count(6)?);
+    let questions = count(4)?;
+    let answers = count(6)?;
     let records = answers + count(8)? + count(10)?;
     let mut at = HEADER_LEN;
     for _ in 0..questions {
         at = skip_name(packet, at)? + 4;
     }
-    let (mut found, mut shortest, mut says_nothing) = (Vec::new(), u32::MAX, answers == 0);
+    let mut found = Vec::new();
+    let mut shortest = u32::MAX;
+    let mut says_nothing = answers == 0;
     for _ in 0..records {
         at = skip_name(packet, at)?;
         let kind = u16::from_be_bytes([*packet.get(at)?, *packet.get(at + 1)?]);
@@ -160,10 +163,11 @@ mod tests {
     }
 
     fn answer(code: ResponseCode, ttl: Option<u32>, minimum: Option<u32>) -> Vec<u8> {
-        let (asked, name) = (question(7), Name::from_ascii("example.org.").unwrap());
+        let query = question(7);
+        let name = Name::from_ascii("example.org.").unwrap();
         let mut message = Message::response(7, OpCode::Query);
-        message.queries = asked.queries;
-        message.edns = asked.edns;
+        message.queries = query.queries;
+        message.edns = query.edns;
         message.metadata.response_code = code;
         if let Some(ttl) = ttl {
             let address = RData::A(A(Ipv4Addr::new(192, 0, 2, 1)));
@@ -188,12 +192,13 @@ mod tests {
             (NXDomain, None, None, 0),
             (ServFail, Some(60), None, 0),
         ] {
-            let (answers, now) = (DnsResponseCache::default(), Instant::now());
-            let asked = question(1).to_vec().unwrap();
-            answers.put(&asked, DnsTransport::Udp, &answer(code, ttl, minimum), now);
+            let answers = DnsResponseCache::default();
+            let now = Instant::now();
+            let query = question(1).to_vec().unwrap();
+            answers.put(&query, DnsTransport::Udp, &answer(code, ttl, minimum), now);
             let holds = |seconds| {
                 answers
-                    .get(&asked, DnsTransport::Udp, now + Duration::from_secs(seconds))
+                    .get(&query, DnsTransport::Udp, now + Duration::from_secs(seconds))
                     .is_some()
             };
             let held = (0..40).take_while(|seconds| holds(*seconds)).count();
@@ -203,16 +208,17 @@ mod tests {
 
     #[test]
     fn cached_response_has_query_id_and_aged_ttl() {
-        let (answers, now) = (DnsResponseCache::default(), Instant::now());
+        let answers = DnsResponseCache::default();
+        let now = Instant::now();
         let kept = answer(ResponseCode::NoError, Some(25), None);
         answers.put(&question(1).to_vec().unwrap(), DnsTransport::Udp, &kept, now);
-        let asked = question(0xabcd).to_vec().unwrap();
+        let query = question(0xabcd).to_vec().unwrap();
         let later = now + Duration::from_secs(10);
-        let found = Message::from_vec(&answers.get(&asked, DnsTransport::Udp, later).unwrap()).unwrap();
+        let found = Message::from_vec(&answers.get(&query, DnsTransport::Udp, later).unwrap()).unwrap();
         assert_eq!((found.metadata.id, found.answers[0].ttl), (0xabcd, 15));
         assert!(found.edns.is_some());
         assert_eq!(
-            answers.get(&asked, DnsTransport::Tcp, later),
+            answers.get(&query, DnsTransport::Tcp, later),
             None,
             "it may have been cut"
         );
@@ -236,10 +242,11 @@ mod tests {
 
     #[test]
     fn queries_that_differ_in_their_cookie_become_equal() {
-        let (plain, mut asked) = (question(1).to_vec().unwrap(), question(1));
+        let plain = question(1).to_vec().unwrap();
+        let mut query = question(1);
         let cookie = hickory_proto::rr::rdata::opt::EdnsOption::Unknown(10, vec![7; 8]);
-        asked.edns.as_mut().unwrap().options_mut().insert(cookie);
+        query.edns.as_mut().unwrap().options_mut().insert(cookie);
         assert_eq!(without_cookie(&plain), None);
-        assert_eq!(without_cookie(&asked.to_vec().unwrap()), Some(plain));
+        assert_eq!(without_cookie(&query.to_vec().unwrap()), Some(plain));
     }
 }

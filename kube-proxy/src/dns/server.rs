@@ -85,8 +85,8 @@ impl CacheSyncGate {
     /// Returns whether the caches synced before the deadline.
     async fn wait_for_sync(&self) -> bool {
         let mut synced = self.synced.clone();
-        let known = timeout_at(self.until, synced.wait_for(|known| *known));
-        known.await.is_ok_and(|known| known.is_ok()) || self.is_synced()
+        let is_synced = timeout_at(self.until, synced.wait_for(|is_synced| *is_synced));
+        is_synced.await.is_ok_and(|is_synced| is_synced.is_ok()) || self.is_synced()
     }
 }
 
@@ -96,7 +96,7 @@ pub struct DnsServer {
     /// The source of cluster records.
     pub directory: Arc<dyn ServiceLookup>,
     /// Whether `directory` has synced.
-    pub known: CacheSyncGate,
+    pub synced: CacheSyncGate,
     /// The fallback until it has.
     pub earlier: Option<Arc<dyn ServiceLookup>>,
     pub forwarder: DnsForwarder,
@@ -145,7 +145,7 @@ impl DnsServer {
             self.metrics.record_request(DnsTransport::Udp);
             let packet = &buffer[..size];
             match self.respond(packet, DnsTransport::Udp) {
-                DnsAction::Reply(answer) if self.known.is_synced() => self.send_udp(&socket, &answer, peer).await,
+                DnsAction::Reply(answer) if self.synced.is_synced() => self.send_udp(&socket, &answer, peer).await,
                 DnsAction::Ignore => (),
                 outcome => {
                     let Ok(permit) = clients.get(peer.ip()).try_acquire_owned() else {
@@ -154,7 +154,9 @@ impl DnsServer {
                         }
                         continue;
                     };
-                    let (server, socket, packet) = (Arc::clone(&self), Arc::clone(&socket), packet.to_vec());
+                    let server = Arc::clone(&self);
+                    let socket = Arc::clone(&socket);
+                    let packet = packet.to_vec();
                     let in_flight = in_flight.clone();
                     daemon::spawn(async move {
                         if let Some(answer) = server.resolve(outcome, &packet, DnsTransport::Udp).await {
@@ -183,12 +185,11 @@ impl DnsServer {
     async fn resolve(&self, mut outcome: DnsAction, packet: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
         let permit = self.forwarder.try_acquire_permit();
         if matches!(outcome, DnsAction::Reply(_)) {
-            outcome = match permit.is_some() && self.known.wait_for_sync().await {
-                true => self.respond(packet, transport),
-                false => {
-                    let earlier = self.earlier.as_deref().filter(|_| permit.is_some());
-                    respond_from_snapshot(packet, transport, &self.zone, earlier)
-                }
+            outcome = if permit.is_some() && self.synced.wait_for_sync().await {
+                self.respond(packet, transport)
+            } else {
+                let earlier = self.earlier.as_deref().filter(|_| permit.is_some());
+                respond_from_snapshot(packet, transport, &self.zone, earlier)
             };
         }
         let done = match (outcome, &permit) {
@@ -221,10 +222,10 @@ impl DnsServer {
 
     async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
         let clients = KeyedSemaphore::new(MAX_CONNECTIONS_PER_CLIENT);
-        let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             // Further clients wait in the listen backlog.
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else {
+            let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
                 return;
             };
             match listener.accept().await {
@@ -237,7 +238,7 @@ impl DnsServer {
                         if let Err(error) = server.serve_connection(stream).await {
                             tracing::debug!(%error, "DNS connection failed");
                         }
-                        drop((place, permit));
+                        drop((slot, permit));
                     });
                 }
                 Err(error) => {
@@ -259,7 +260,7 @@ impl DnsServer {
             timeout(IDLE_TIMEOUT, stream.read_exact(&mut packet)).await??;
             self.metrics.record_request(DnsTransport::Tcp);
             let answer = match self.respond(&packet, DnsTransport::Tcp) {
-                DnsAction::Reply(answer) if self.known.is_synced() => Some(answer),
+                DnsAction::Reply(answer) if self.synced.is_synced() => Some(answer),
                 DnsAction::Ignore => None,
                 outcome => self.resolve(outcome, &packet, DnsTransport::Tcp).await,
             };

@@ -57,20 +57,28 @@ fn render_tables(policies: &PolicySet, families: &[NftFamily], exempt: &[IpAddr]
                 _ = writeln!(text, "add rule {ip} {TABLE} {name} {rule}");
             }
         };
-        let known = "ct state established,related accept".to_string();
-        let (from, to) = (format!("{ip} saddr vmap @egress"), format!("{ip} daddr vmap @ingress"));
+        let established = "ct state established,related accept".to_string();
+        let from = format!("{ip} saddr vmap @egress");
+        let to = format!("{ip} daddr vmap @ingress");
         // A pod can always reach itself, including through its own Service.
         let itself = format!("{ip} saddr . {ip} daddr @{SELF_PAIRS_SET} accept");
         let unseen = |side| format!("{ip} {side} @{NETWORKS_SET} {ip} {side} != @{KNOWN_PODS_SET} drop");
-        let (new_from, new_to) = (unseen("saddr"), unseen("daddr"));
+        let new_from = unseen("saddr");
+        let new_to = unseen("daddr");
         // Two base chains, because `accept` ends only one of them and both sides must allow a connection.
         chain(
             "forward",
             "forward",
-            &[known.clone(), new_from.clone(), new_to, itself.clone(), from.clone()],
+            &[
+                established.clone(),
+                new_from.clone(),
+                new_to,
+                itself.clone(),
+                from.clone(),
+            ],
         );
-        chain("forward-ingress", "forward", &[known.clone(), itself, to]);
-        let mut input = vec![known];
+        chain("forward-ingress", "forward", &[established.clone(), itself, to]);
+        let mut input = vec![established];
         // IPv6 cannot work without neighbour discovery.
         input.extend((*family == NftFamily::V6).then(|| "meta l4proto ipv6-icmp accept".to_string()));
         let exempt = exempt.iter().filter(|e| e.is_ipv6() == (*family == NftFamily::V6));
@@ -132,11 +140,15 @@ pub fn update(old: &PolicySet, new: &PolicySet, families: &[NftFamily]) -> Strin
             let networks = these.networks.difference(&others.networks);
             let networks = networks.map(|network| (network.addr(), network.to_string()));
             write_elements(&mut text, verb, family, NETWORKS_SET, networks);
-            let seen = these.known.difference(&others.known).map(|ip| (*ip, ip.to_string()));
+            let seen = these
+                .local_pods
+                .difference(&others.local_pods)
+                .map(|ip| (*ip, ip.to_string()));
             write_elements(&mut text, verb, family, KNOWN_PODS_SET, seen);
         }
         let pods = |set: &PolicySet| set.isolated.keys().map(|(_, ip)| *ip).collect::<BTreeSet<IpAddr>>();
-        let (before, now) = (pods(old), pods(new));
+        let before = pods(old);
+        let now = pods(new);
         for (verb, differing) in [("delete", before.difference(&now)), ("add", now.difference(&before))] {
             write_elements(
                 &mut text,

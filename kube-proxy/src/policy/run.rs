@@ -57,12 +57,12 @@ pub async fn run(
     let mut current: Option<PolicySet> = None;
     let mut loaded = LoadedTable::new(tables, TABLE, supported_families());
     let mut backoff = Backoff::new(INITIAL_BACKOFF, config.sync_period);
-    let trouble = PlanLog::new(
+    let plan_log = PlanLog::new(
         "apply network policies",
         "check that the nftables package is installed, and see the kernel's error",
     );
-    let known = async { tokio::join!(policies.synced(), nodes.synced()) };
-    if shutdown.run_until(known).await.is_none() {
+    let synced = async { tokio::join!(policies.synced(), nodes.synced()) };
+    if shutdown.run_until(synced).await.is_none() {
         return;
     }
     loop {
@@ -78,8 +78,8 @@ pub async fn run(
             selected = Some((pods, namespaces));
         }
         // Only from here on, because the wait above lasts as long as an API outage.
-        let attempt = trouble.attempt();
-        let around = node_topology(&config, &nodes.list());
+        let attempt = plan_log.attempt();
+        let topology = node_topology(&config, &nodes.list());
         // Until the plan is computed, it may depend on any pod.
         *reach.lock() = PeerScope::All;
         let wanted = match &selected {
@@ -87,7 +87,7 @@ pub async fn run(
                 let policies = policies.list();
                 let pods = pods.list();
                 let namespaces = namespaces.list();
-                crate::plan_in_background(move || plan_policies(&policies, &pods, &namespaces, &around)).await
+                crate::plan_in_background(move || plan_policies(&policies, &pods, &namespaces, &topology)).await
             }
             None => PolicySet::default(),
         };
@@ -105,8 +105,8 @@ pub async fn run(
         let done = run_nft(&text).await;
         drop(attempt);
         match &done {
-            Ok(()) => trouble.succeeded(),
-            Err(error) => trouble.failed(&crate::error_chain(error)),
+            Ok(()) => plan_log.succeeded(),
+            Err(error) => plan_log.failed(&crate::error_chain(error)),
         }
         if done.is_ok() && current.is_none() {
             loaded.record_handles();
@@ -147,7 +147,7 @@ pub async fn run(
 }
 
 fn node_topology(config: &Config, nodes: &[Arc<Node>]) -> NodeTopology {
-    let mut around = NodeTopology {
+    let mut topology = NodeTopology {
         node: config.node_name.clone(),
         ..NodeTopology::default()
     };
@@ -158,12 +158,12 @@ fn node_topology(config: &Config, nodes: &[Arc<Node>]) -> NodeTopology {
             addresses, pod_cidrs, ..
         } = node_network_info(node);
         if node.name() == config.node_name {
-            around.networks = pod_cidrs.iter().map(IpNet::trunc).collect();
+            topology.networks = pod_cidrs.iter().map(IpNet::trunc).collect();
         }
         let tunnels = pod_cidrs.iter().filter(|_| has_own_network).map(IpNet::network);
-        around.tunnels.extend(tunnels.map(|inner| (inner, addresses.clone())));
+        topology.tunnels.extend(tunnels.map(|inner| (inner, addresses.clone())));
     }
-    around
+    topology
 }
 
 /// An informer that notifies `changed` on additions, deletions and the updates for which `counts` is true.
@@ -173,11 +173,11 @@ fn informer<K: Object>(
     counts: impl Fn(&K, &K) -> bool + Send + Sync + 'static,
 ) -> Informer<K> {
     let changed = Arc::clone(changed);
-    let hear = move |event: &Event<K>| match event {
+    let handler = move |event: &Event<K>| match event {
         Event::Updated { old, new } if !counts(old, new) => {}
         _ => changed.notify_one(),
     };
-    Informer::<K>::new(client, &ListParams::default()).on_event(hear)
+    Informer::<K>::new(client, &ListParams::default()).on_event(handler)
 }
 
 /// Notifies only for pods that the last plan depends on, so that changes elsewhere in the cluster cause no replanning.
@@ -187,7 +187,9 @@ fn pod_informer(
     reach: &Arc<Mutex<PeerScope>>,
     node: &str,
 ) -> Informer<PolicyPod> {
-    let (changed, reach, node) = (changed.clone(), reach.clone(), node.to_owned());
+    let changed = changed.clone();
+    let reach = reach.clone();
+    let node = node.to_owned();
     Informer::<PolicyPod>::converted::<Pod>(client, &ListParams::default()).on_event(move |event| {
         let is_same = matches!(event, Event::Updated { old, new } if old.is_equivalent(new));
         let mut versions = event.previous().into_iter().chain([event.object()]);

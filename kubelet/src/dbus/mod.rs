@@ -1,6 +1,6 @@
 //! A blocking connection to the D-Bus system bus, with one call at a time, and signals. Runs on its own thread.
 //!
-//! Hand-written for the few messages that systemd and logind need, since zbus would add nine crates.
+//! It has only the few messages that systemd and logind need. ARCHITECTURE.md has the cost of zbus.
 
 pub(crate) mod message;
 
@@ -45,9 +45,9 @@ impl DbusConnection {
             ("NEGOTIATE_UNIX_FD\r\n".to_owned(), "AGREE_UNIX_FD"),
         ] {
             stream.write_all(line.as_bytes())?;
-            let answer = read_line(&mut stream)?;
-            if !answer.starts_with(expected) {
-                return Err(protocol_error(&format!("expected {expected:?}, got {answer:?}")));
+            let reply = read_line(&mut stream)?;
+            if !reply.starts_with(expected) {
+                return Err(protocol_error(&format!("expected {expected:?}, got {reply:?}")));
             }
         }
         stream.write_all(b"BEGIN\r\n")?;

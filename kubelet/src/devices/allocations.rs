@@ -1,7 +1,7 @@
 //! The checkpoint of device allocations, so that a restarted kubelet does not allocate a device twice. Device selection
 //! is pure.
 
-use super::wire::ContainerAllocateResponse;
+use kubelet_proto::device_plugin::ContainerAllocateResponse;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,13 +83,15 @@ impl DeviceCheckpoint {
         healthy: impl Iterator<Item = String>,
         inits: &BTreeSet<&str>,
     ) -> Vec<String> {
-        let (mut passed_on, mut taken) = (BTreeSet::new(), BTreeSet::new());
+        let mut passed_on = BTreeSet::new();
+        let mut taken = BTreeSet::new();
         for (pod, containers) in &self.pods {
             for (container, grants) in containers {
                 let ids = grants.get(resource).into_iter().flat_map(|grant| &grant.ids);
-                match pod == uid && inits.contains(container.as_str()) {
-                    true => passed_on.extend(ids),
-                    false => taken.extend(ids),
+                if pod == uid && inits.contains(container.as_str()) {
+                    passed_on.extend(ids)
+                } else {
+                    taken.extend(ids)
                 }
             }
         }
@@ -109,30 +111,33 @@ mod tests {
         let owner = |pod: &str, container: &str| (pod.to_owned(), container.to_owned());
         let grant = |id: &str| DeviceAllocation::new(vec![id.to_owned()], &ContainerAllocateResponse::default());
         let all = || ["a", "b", "c"].map(str::to_owned).into_iter();
-        let mut given = DeviceCheckpoint::default();
-        given.insert(owner("1", "init"), "r", grant("b"));
-        given.insert(owner("2", "main"), "r", grant("a"));
+        let mut checkpoint = DeviceCheckpoint::default();
+        checkpoint.insert(owner("1", "init"), "r", grant("b"));
+        checkpoint.insert(owner("2", "main"), "r", grant("a"));
         let inits = BTreeSet::from(["init"]);
         assert_eq!(
-            given.available_devices(&owner("1", "main"), "r", all(), &inits),
+            checkpoint.available_devices(&owner("1", "main"), "r", all(), &inits),
             ["b", "c"]
         );
-        assert_eq!(given.available_devices(&owner("3", "main"), "r", all(), &inits), ["c"]);
         assert_eq!(
-            given
+            checkpoint.available_devices(&owner("3", "main"), "r", all(), &inits),
+            ["c"]
+        );
+        assert_eq!(
+            checkpoint
                 .available_devices(&owner("3", "main"), "other", all(), &inits)
                 .len(),
             3
         );
-        given.insert(owner("1", "main"), "r", grant("b"));
+        checkpoint.insert(owner("1", "main"), "r", grant("b"));
         assert_eq!(
-            given.available_devices(&owner("1", "second"), "r", all(), &inits),
+            checkpoint.available_devices(&owner("1", "second"), "r", all(), &inits),
             ["c"]
         );
 
         let directory = tempfile::tempdir()?;
         let path = directory.path().join("given.json");
-        state_file::write(&path, &given)?;
+        state_file::write(&path, &checkpoint)?;
         let mut again = state_file::read::<DeviceCheckpoint>(&path);
         assert_eq!(again.get(&owner("2", "main"), "r"), Some(&grant("a")));
         assert!(again.retain(|uid| uid == "1") && !again.retain(|uid| uid == "1"));

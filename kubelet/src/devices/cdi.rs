@@ -4,7 +4,7 @@
 //! everything that CRI can express is resolved here, and only devices that need more (such as hooks) are left to the
 //! runtime.
 
-use super::wire::{CdiDevice, ContainerAllocateResponse, DeviceMount, DeviceSpec};
+use kubelet_proto::device_plugin::{CdiDevice, ContainerAllocateResponse, DeviceSpec, Mount as DeviceMount};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -169,16 +169,16 @@ impl CdiRegistry {
         mut needs: ContainerAllocateResponse,
         runtime: &str,
     ) -> Result<ContainerAllocateResponse, CdiError> {
-        let names = std::mem::take(&mut needs.named);
+        let names = std::mem::take(&mut needs.cdi_devices);
         if names.is_empty() {
             return Ok(needs);
         }
-        let known = self.load_specs();
+        let specs = self.load_specs();
         let mut general = Vec::new();
         for CdiDevice { name } in names {
             let found = name.split_once('=').and_then(|(kind, device)| {
-                let mut with = known.iter().rev().filter(|known| known.kind == kind);
-                with.find_map(|known| Some((known, known.devices.iter().find(|one| one.name == device)?)))
+                let mut with = specs.iter().rev().filter(|specs| specs.kind == kind);
+                with.find_map(|specs| Some((specs, specs.devices.iter().find(|one| one.name == device)?)))
             });
             let Some((specification, device)) = found else {
                 return Err(CdiError::Unknown(name));
@@ -187,7 +187,7 @@ impl CdiRegistry {
                 if !supports_cdi(runtime) {
                     return Err(CdiError::NeedsRuntime(name));
                 }
-                needs.named.push(CdiDevice { name });
+                needs.cdi_devices.push(CdiDevice { name });
                 continue;
             }
             // A spec's common edits are applied only once.
@@ -235,7 +235,8 @@ fn supports_cdi(runtime: &str) -> bool {
         .trim_start_matches('v')
         .split('.')
         .map(|part| part.parse::<u32>().ok());
-    let (major, minor) = (numbers.next().flatten(), numbers.next().flatten());
+    let major = numbers.next().flatten();
+    let minor = numbers.next().flatten();
     (major, minor) >= (Some(1), Some(7))
 }
 
@@ -264,7 +265,7 @@ containerEdits:
             name: (*name).to_owned(),
         });
         ContainerAllocateResponse {
-            named: named.collect(),
+            cdi_devices: named.collect(),
             ..ContainerAllocateResponse::default()
         }
     }
@@ -292,7 +293,7 @@ containerEdits:
             ),
             ("/dev/dri/card0", "rw")
         );
-        assert!(needs.mounts.len() == 1 && needs.mounts[0].read_only && needs.named.is_empty());
+        assert!(needs.mounts.len() == 1 && needs.mounts[0].read_only && needs.cdi_devices.is_empty());
 
         let hooked = || named(&["example.com/gpu=hooked"]);
         assert_eq!(

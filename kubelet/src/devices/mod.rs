@@ -6,7 +6,6 @@ pub mod cdi;
 pub mod pod_resources;
 mod registration;
 mod upstream_checkpoint;
-pub mod wire;
 
 use crate::isolation::KeyedSemaphore;
 use crate::pinning::{NumaDevice, NumaSet};
@@ -16,6 +15,11 @@ use crate::state_file;
 use allocations::{DeviceAllocation, DeviceCheckpoint, DeviceOwner};
 use api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
 use api::meta::Quantity;
+use kubelet_proto::device_plugin::{
+    AllocateRequest, AllocateResponse, ContainerAllocateRequest, ContainerAllocateResponse,
+    ContainerPreferredAllocationRequest, Device, DevicePluginOptions, PreStartContainerRequest,
+    PreStartContainerResponse, PreferredAllocationRequest, PreferredAllocationResponse, TopologyInfo, method,
+};
 use parking_lot::Mutex;
 use proto::cri;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,11 +27,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::Status;
-use wire::{
-    AllocateResponse, ContainerAllocateResponse, ContainerDeviceIdLists, ContainerPreferredAllocationRequest,
-    DeviceIds, DevicePluginOptions, Empty, PluginDevice, PreferredAllocationRequest, TopologyInfo, method,
-};
 
+/// The only version of the device plugin API that the kubelet supports.
+pub const API_VERSION: &str = "v1beta1";
 /// The socket directory, under the kubelet's root.
 const PLUGIN_DIR: &str = "device-plugins";
 const CHECKPOINT_FILE: &str = "given.json";
@@ -74,7 +76,7 @@ struct DeviceState {
 pub struct DeviceManager {
     directory: PathBuf,
     plugins: Mutex<BTreeMap<String, DevicePlugin>>,
-    given: Mutex<DeviceCheckpoint>,
+    checkpoint: Mutex<DeviceCheckpoint>,
     /// Serializes the allocations of each resource, so that a plugin that hangs delays no other.
     resource_locks: KeyedSemaphore<String>,
     changed: watch::Sender<()>,
@@ -87,7 +89,7 @@ impl DeviceManager {
         let mut checkpoint = state_file::read(&directory.join(CHECKPOINT_FILE));
         upstream_checkpoint::import(&directory, &mut checkpoint);
         Self {
-            given: Mutex::new(checkpoint),
+            checkpoint: Mutex::new(checkpoint),
             directory,
             plugins: Mutex::default(),
             resource_locks: KeyedSemaphore::default(),
@@ -126,11 +128,16 @@ impl DeviceManager {
         for (name, allocation) in self.reserve(pod, container, nodes).await? {
             let (socket, options) = self.plugin(&name)?;
             all.push(allocation.response());
-            if options.prepares {
+            if options.pre_start_required {
                 let prepared = socket
-                    .call(method::PRE_START_CONTAINER, DeviceIds { ids: allocation.ids })
+                    .call(
+                        method::PRE_START_CONTAINER,
+                        PreStartContainerRequest {
+                            devices_ids: allocation.ids,
+                        },
+                    )
                     .await;
-                let _: Empty = prepared.map_err(|status| DeviceError::Plugin {
+                let _: PreStartContainerResponse = prepared.map_err(|status| DeviceError::Plugin {
                     resource: name,
                     status: Box::new(status),
                 })?;
@@ -161,7 +168,7 @@ impl DeviceManager {
         let mut all = Vec::new();
         for name in limits.into_iter().flat_map(BTreeMap::keys) {
             let count = usize::try_from(units(limits, name).unwrap_or(0)).unwrap_or(0);
-            let has_plugin = self.given.lock().resources.contains(name);
+            let has_plugin = self.checkpoint.lock().resources.contains(name);
             let is_claimed = crate::dra::extended::mappings(pod)
                 .iter()
                 .any(|it| it.resource_name == *name);
@@ -183,14 +190,14 @@ impl DeviceManager {
         count: usize,
         nodes: &NumaSet,
     ) -> Result<DeviceAllocation, DeviceError> {
-        let _turn = self.resource_locks.acquire(name.to_owned()).await;
+        let _lock = self.resource_locks.acquire(name.to_owned()).await;
         let owner: DeviceOwner = (pod.metadata.uid.clone().unwrap_or_default(), container.name.clone());
         let (socket, options) = self.plugin(name)?;
         let refused = |status| DeviceError::Plugin {
             resource: name.to_owned(),
             status: Box::new(status),
         };
-        let had = self.given.lock().get(&owner, name).cloned();
+        let had = self.checkpoint.lock().get(&owner, name).cloned();
         let grant = match had {
             Some(grant) => grant,
             None => {
@@ -202,16 +209,22 @@ impl DeviceManager {
                         available: free.len(),
                     });
                 }
-                let ids = match options.prefers {
-                    true => preferred_allocation(&socket, &free, count).await.map_err(refused)?,
-                    false => free.into_iter().take(count).collect(),
+                let ids = if options.get_preferred_allocation_available {
+                    preferred_allocation(&socket, &free, count).await.map_err(refused)?
+                } else {
+                    free.into_iter().take(count).collect()
                 };
-                let request = ContainerDeviceIdLists {
-                    containers: vec![DeviceIds { ids: ids.clone() }],
+                let request = AllocateRequest {
+                    container_requests: vec![ContainerAllocateRequest {
+                        devices_ids: ids.clone(),
+                    }],
                 };
-                let answer: AllocateResponse = socket.call(method::ALLOCATE, request).await.map_err(refused)?;
-                let grant = DeviceAllocation::new(ids, &answer.containers.into_iter().next().unwrap_or_default());
-                self.update_checkpoint(|given| given.insert(owner, name, grant.clone()));
+                let response: AllocateResponse = socket.call(method::ALLOCATE, request).await.map_err(refused)?;
+                let grant = DeviceAllocation::new(
+                    ids,
+                    &response.container_responses.into_iter().next().unwrap_or_default(),
+                );
+                self.update_checkpoint(|checkpoint| checkpoint.insert(owner, name, grant.clone()));
                 grant
             }
         };
@@ -220,10 +233,11 @@ impl DeviceManager {
 
     /// The devices with a known NUMA node. Those of the pod `uid` count as free.
     pub(crate) fn numa_devices(&self, uid: &str) -> Vec<NumaDevice> {
-        let (plugins, given) = (self.plugins.lock(), self.given.lock());
+        let plugins = self.plugins.lock();
+        let checkpoint = self.checkpoint.lock();
         let mut all = Vec::new();
         for (resource, plugin) in plugins.iter() {
-            let taken = given.held_by_other_pods(uid, resource);
+            let taken = checkpoint.held_by_other_pods(uid, resource);
             all.extend(plugin.devices.iter().map(|(id, state)| NumaDevice {
                 resource: resource.clone(),
                 nodes: state.numa_nodes(),
@@ -257,13 +271,14 @@ impl DeviceManager {
             .collect();
         let plugins = self.plugins.lock();
         let devices = plugins.get(name).into_iter().flat_map(|plugin| &plugin.devices);
-        let healthy = devices.filter(|(_, known)| known.is_usable).map(|(id, _)| id.clone());
-        self.given.lock().available_devices(owner, name, healthy, &inits)
+        let healthy = devices.filter(|(_, state)| state.is_usable).map(|(id, _)| id.clone());
+        self.checkpoint.lock().available_devices(owner, name, healthy, &inits)
     }
 
     /// The entries of a container's `allocatedResourcesStatus` for its devices.
     pub(crate) fn container_health(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
-        let (plugins, given) = (self.plugins.lock(), self.given.lock());
+        let plugins = self.plugins.lock();
+        let checkpoint = self.checkpoint.lock();
         let status = |(resource, grant): (&String, &DeviceAllocation)| {
             let health = |id: &String| {
                 let health = match plugins
@@ -285,40 +300,40 @@ impl DeviceManager {
                 resources: Some(grant.ids.iter().map(health).collect()),
             }
         };
-        given.for_container(uid, container).map(status).collect()
+        checkpoint.for_container(uid, container).map(status).collect()
     }
 
     /// Releases the devices of pods for which `keeps` is false.
     pub(crate) fn retain_pods(&self, keeps: impl Fn(&str) -> bool) {
-        let mut given = self.given.lock();
-        if given.retain(keeps) {
-            self.write_checkpoint(&given);
+        let mut checkpoint = self.checkpoint.lock();
+        if checkpoint.retain(keeps) {
+            self.write_checkpoint(&checkpoint);
         }
     }
 
     fn update_checkpoint(&self, change: impl FnOnce(&mut DeviceCheckpoint)) {
-        let mut given = self.given.lock();
-        change(&mut given);
-        self.write_checkpoint(&given);
+        let mut checkpoint = self.checkpoint.lock();
+        change(&mut checkpoint);
+        self.write_checkpoint(&checkpoint);
     }
 
-    fn write_checkpoint(&self, given: &DeviceCheckpoint) {
-        if let Err(error) = state_file::write(&self.directory.join(CHECKPOINT_FILE), given) {
+    fn write_checkpoint(&self, checkpoint: &DeviceCheckpoint) {
+        if let Err(error) = state_file::write(&self.directory.join(CHECKPOINT_FILE), checkpoint) {
             tracing::warn!(%error, directory = %self.directory.display(), "cannot checkpoint device allocations");
         }
     }
 
-    fn update_devices(&self, name: &str, number: u64, devices: Vec<PluginDevice>) {
+    fn update_devices(&self, name: &str, number: u64, devices: Vec<Device>) {
         let mut plugins = self.plugins.lock();
         if let Some(plugin) = plugins.get_mut(name).filter(|plugin| plugin.number == number) {
-            let known = |device: PluginDevice| {
-                let known = DeviceState {
+            let entry = |device: Device| {
+                let state = DeviceState {
                     is_usable: device.health == "Healthy",
                     topology: device.topology,
                 };
-                (device.id, known)
+                (device.id, state)
             };
-            plugin.devices = devices.into_iter().map(known).collect();
+            plugin.devices = devices.into_iter().map(entry).collect();
         }
         drop(plugins);
         self.changed.send_replace(());
@@ -343,34 +358,43 @@ impl DevicePlugin {
     fn allocatable(&self) -> usize {
         match self.gone {
             Some(_) => 0,
-            None => self.devices.values().filter(|known| known.is_usable).count(),
+            None => self.devices.values().filter(|state| state.is_usable).count(),
         }
     }
 }
 
-/// The plugin's preferred devices among `available_devices`. An invalid response is ignored.
+/// The plugin's preferred devices among `free`. An invalid response is ignored.
 async fn preferred_allocation(socket: &PluginClient, free: &[String], count: usize) -> Result<Vec<String>, Status> {
     let choice = ContainerPreferredAllocationRequest {
-        available: free.to_vec(),
-        included: Vec::new(),
-        size: i32::try_from(count).unwrap_or(i32::MAX),
+        available_device_i_ds: free.to_vec(),
+        must_include_device_i_ds: Vec::new(),
+        allocation_size: i32::try_from(count).unwrap_or(i32::MAX),
     };
     let request = PreferredAllocationRequest {
-        containers: vec![choice],
+        container_requests: vec![choice],
     };
-    let answer: ContainerDeviceIdLists = socket.call(method::GET_PREFERRED_ALLOCATION, request).await?;
-    let ids = answer.containers.into_iter().next().unwrap_or_default().ids;
+    let response: PreferredAllocationResponse = socket.call(method::GET_PREFERRED_ALLOCATION, request).await?;
+    let ids = response
+        .container_responses
+        .into_iter()
+        .next()
+        .unwrap_or_default()
+        .device_i_ds;
     let different: BTreeSet<&String> = ids.iter().filter(|id| free.contains(id)).collect();
-    match different.len() == count && ids.len() == count {
-        true => Ok(ids),
-        false => Ok(free.iter().take(count).cloned().collect()),
+    if different.len() == count && ids.len() == count {
+        Ok(ids)
+    } else {
+        Ok(free.iter().take(count).cloned().collect())
     }
 }
 
 /// Adds device settings to a container's configuration. The pod's own environment variables come later and take
 /// precedence.
-pub(crate) fn apply_to_container_config(config: &mut cri::ContainerConfig, given: Vec<ContainerAllocateResponse>) {
-    for needs in given {
+pub(crate) fn apply_to_container_config(
+    config: &mut cri::ContainerConfig,
+    allocations: Vec<ContainerAllocateResponse>,
+) {
+    for needs in allocations {
         let envs = needs.envs.into_iter().map(|(key, value)| cri::KeyValue { key, value });
         config.envs.splice(0..0, envs);
         config.mounts.extend(needs.mounts.into_iter().map(|mount| cri::Mount {
@@ -388,7 +412,7 @@ pub(crate) fn apply_to_container_config(config: &mut cri::ContainerConfig, given
             }));
         config.annotations.extend(needs.annotations);
         let named = needs
-            .named
+            .cdi_devices
             .into_iter()
             .map(|device| cri::CdiDevice { name: device.name });
         config.cdi_devices.extend(named);

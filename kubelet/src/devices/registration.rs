@@ -1,10 +1,10 @@
 //! The device plugin registration socket. Plugins watch for it and register whenever it is recreated.
 
-use super::wire::{DevicePluginOptions, Empty, ListAndWatchResponse, RegisterRequest, VERSION, method};
-use super::{DeviceManager, DevicePlugin};
+use super::{API_VERSION, DeviceManager, DevicePlugin};
 use crate::plugin::{self, PluginClient};
 use http::{Request, Response};
 use hyper::body::Incoming;
+use kubelet_proto::device_plugin::{DevicePluginOptions, Empty, ListAndWatchResponse, RegisterRequest, method};
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
@@ -27,19 +27,21 @@ impl DeviceManager {
         // Plugins detect a kubelet restart from the new socket or from the removal of their own.
         remove_sockets(&self.directory)?;
         let listener = plugin::listen(&self.directory.join(SOCKET))?;
-        let (devices, ends) = (self, stop.clone());
-        let answer = move |request| {
-            let (devices, stop) = (devices.clone(), ends.clone());
+        let devices = self;
+        let server_stop = stop.clone();
+        let respond = move |request| {
+            let devices = devices.clone();
+            let stop = server_stop.clone();
             async move { handle_request(request, &devices, &stop).await }
         };
-        plugin::serve(listener, stop, answer).await
+        plugin::serve(listener, stop, respond).await
     }
 
     /// Registers a plugin and starts watching its devices.
-    fn register(self: &Arc<Self>, asked: RegisterRequest, stop: &CancellationToken) -> Result<(), Status> {
-        validate_registration(&asked).map_err(Status::invalid_argument)?;
-        let socket = PluginClient::new(&self.directory.join(&asked.endpoint))?;
-        self.add_plugin(asked.resource, socket, asked.options.unwrap_or_default(), stop);
+    fn register(self: &Arc<Self>, request: RegisterRequest, stop: &CancellationToken) -> Result<(), Status> {
+        validate_registration(&request).map_err(Status::invalid_argument)?;
+        let socket = PluginClient::new(&self.directory.join(&request.endpoint))?;
+        self.add_plugin(request.resource_name, socket, request.options.unwrap_or_default(), stop);
         Ok(())
     }
 
@@ -55,15 +57,15 @@ impl DeviceManager {
         versions: &[String],
         stop: &CancellationToken,
     ) -> Result<Result<(), String>, Status> {
-        if !versions.iter().any(|version| version == VERSION) {
+        if !versions.iter().any(|version| version == API_VERSION) {
             return Ok(Err(format!(
-                "none of the versions {versions:?} is supported by kubelet. Supported version is {VERSION:?}"
+                "none of the versions {versions:?} is supported by kubelet. Supported version is {API_VERSION:?}"
             )));
         }
         if !is_extended_resource(resource) {
             return Ok(Err(format!("the ResourceName {resource:?} is invalid")));
         }
-        let options: DevicePluginOptions = socket.call(method::GET_OPTIONS, Empty {}).await?;
+        let options: DevicePluginOptions = socket.call(method::GET_DEVICE_PLUGIN_OPTIONS, Empty {}).await?;
         self.add_plugin(resource.to_owned(), socket, options, stop);
         Ok(Ok(()))
     }
@@ -84,13 +86,14 @@ impl DeviceManager {
             devices: BTreeMap::new(),
             gone: None,
         };
-        if !self.given.lock().resources.contains(&name) {
-            self.update_checkpoint(|given| {
-                given.resources.insert(name.clone());
+        if !self.checkpoint.lock().resources.contains(&name) {
+            self.update_checkpoint(|checkpoint| {
+                checkpoint.resources.insert(name.clone());
             });
         }
         self.plugins.lock().insert(name.clone(), plugin);
-        let (devices, stop) = (self.clone(), stop.clone());
+        let devices = self.clone();
+        let stop = stop.clone();
         daemon::spawn(async move {
             stop.run_until_cancelled(devices.watch_plugin(&name, number, socket))
                 .await
@@ -100,10 +103,10 @@ impl DeviceManager {
     /// Runs `ListAndWatch` until the plugin disconnects.
     async fn watch_plugin(&self, name: &str, number: u64, socket: PluginClient) {
         let outcome = async {
-            let mut news = socket
+            let mut stream = socket
                 .stream::<_, ListAndWatchResponse>(method::LIST_AND_WATCH, Empty {})
                 .await?;
-            while let Some(all) = news.message().await? {
+            while let Some(all) = stream.message().await? {
                 self.update_devices(name, number, all.devices);
             }
             Ok::<_, Status>(())
@@ -141,21 +144,21 @@ fn is_extended_resource(resource: &str) -> bool {
     })
 }
 
-fn validate_registration(asked: &RegisterRequest) -> Result<(), String> {
-    let is_file = Path::new(&asked.endpoint)
+fn validate_registration(request: &RegisterRequest) -> Result<(), String> {
+    let is_file = Path::new(&request.endpoint)
         .file_name()
-        .is_some_and(|name| name == asked.endpoint.as_str());
+        .is_some_and(|name| name == request.endpoint.as_str());
     match () {
-        () if asked.version != VERSION => Err(format!(
-            "requested API version {:?} is not supported by kubelet. Supported version is {VERSION:?}",
-            asked.version
+        () if request.version != API_VERSION => Err(format!(
+            "requested API version {:?} is not supported by kubelet. Supported version is {API_VERSION:?}",
+            request.version
         )),
-        () if !is_extended_resource(&asked.resource) => {
-            Err(format!("the ResourceName {:?} is invalid", asked.resource))
+        () if !is_extended_resource(&request.resource_name) => {
+            Err(format!("the ResourceName {:?} is invalid", request.resource_name))
         }
         () if !is_file => Err(format!(
             "the endpoint {:?} is not the name of a socket beside {SOCKET}",
-            asked.endpoint
+            request.endpoint
         )),
         () => Ok(()),
     }
@@ -183,26 +186,26 @@ mod tests {
 
     #[test]
     fn invalid_registrations_are_rejected() {
-        let asked = |version: &str, resource: &str, endpoint: &str| {
-            let asked = RegisterRequest {
+        let error = |version: &str, resource: &str, endpoint: &str| {
+            let request = RegisterRequest {
                 version: version.into(),
-                resource: resource.into(),
+                resource_name: resource.into(),
                 endpoint: endpoint.into(),
                 options: None,
             };
-            validate_registration(&asked).err().unwrap_or_default()
+            validate_registration(&request).err().unwrap_or_default()
         };
-        assert_eq!(asked(VERSION, "example.com/gpu", "gpu.sock"), "");
-        assert!(asked("v1", "example.com/gpu", "gpu.sock").starts_with("requested API version"));
+        assert_eq!(error(API_VERSION, "example.com/gpu", "gpu.sock"), "");
+        assert!(error("v1", "example.com/gpu", "gpu.sock").starts_with("requested API version"));
         for resource in ["cpu", "kubernetes.io/gpu", "node.kubernetes.io/gpu", "example.com/"] {
             assert!(
-                asked(VERSION, resource, "gpu.sock").contains("is invalid"),
+                error(API_VERSION, resource, "gpu.sock").contains("is invalid"),
                 "{resource}"
             );
         }
         for endpoint in ["", "../gpu.sock", "/run/gpu.sock"] {
             assert!(
-                asked(VERSION, "example.com/gpu", endpoint).contains("endpoint"),
+                error(API_VERSION, "example.com/gpu", endpoint).contains("endpoint"),
                 "{endpoint}"
             );
         }

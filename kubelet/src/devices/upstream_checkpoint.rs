@@ -1,10 +1,10 @@
 //! Reads the device allocations of upstream's kubelet, whose containers this kubelet adopts.
 
 use super::allocations::{DeviceAllocation, DeviceCheckpoint};
-use super::wire::ContainerAllocateResponse;
 use anyhow::Result;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kubelet_proto::device_plugin::ContainerAllocateResponse;
 use prost::Message as _;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,7 +85,7 @@ mod tests {
                 "DeviceIDs": {"0": ["a"], "1": ["a", "b"]}, "AllocResp": "CgYKAUESATE="}],
                 "RegisteredDevices": {"example.com/gpu": ["a", "b", "c"]}}, "Checksum": 1}"#,
         )?;
-        let checkpoint = DeviceManager::new(root.path()).given.into_inner();
+        let checkpoint = DeviceManager::new(root.path()).checkpoint.into_inner();
         let healthy = ["a", "b", "c"].map(String::from).into_iter();
         let owner = ("new".to_owned(), "main".to_owned());
         assert_eq!(

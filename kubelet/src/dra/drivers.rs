@@ -1,7 +1,7 @@
 //! The registered DRA drivers. During a rolling update a driver has two instances, each with its own socket.
 
 use super::health::DriverHealth;
-use super::wire::{DraApiVersion, HEALTH_VERSIONS, VERSIONS};
+use super::versions::{DraApiVersion, HEALTH_VERSIONS, VERSIONS};
 use super::{DraError, DraManager};
 use crate::plugin::PluginClient;
 use api::features::Feature;
@@ -49,17 +49,17 @@ impl DraManager {
     ) -> Result<Arc<DriverInstance>, String> {
         let is_offered = |ours: &str| versions.iter().any(|theirs| theirs == ours);
         let version = VERSIONS.into_iter().find(|ours| is_offered(ours.name)).ok_or_else(|| {
-            let known = VERSIONS.map(|version| version.name).join(", ");
-            format!("none of the versions {versions:?} is supported: expected one of {known}")
+            let supported = VERSIONS.map(|version| version.name).join(", ");
+            format!("none of the versions {versions:?} is supported: expected one of {supported}")
         })?;
         tracing::info!(driver = name, version = version.name, "registered DRA driver");
-        let (health, stop) = (
-            Arc::new(DriverHealth::new(self.changed.clone())),
-            CancellationToken::new(),
-        );
+        let health = Arc::new(DriverHealth::new(self.changed.clone()));
+        let stop = CancellationToken::new();
         let service = HEALTH_VERSIONS.into_iter().find(|(ours, _)| is_offered(ours));
         if let Some((_, method)) = service.filter(|_| Feature::ResourceHealthStatus.enabled()) {
-            let (health, socket, stop) = (health.clone(), socket.clone(), stop.clone());
+            let health = health.clone();
+            let socket = socket.clone();
+            let stop = stop.clone();
             daemon::spawn(async move { stop.run_until_cancelled(health.watch(&socket, method)).await });
         }
         let is_reachable = Arc::new(AtomicBool::new(true));
@@ -77,7 +77,7 @@ impl DraManager {
             _tasks: stop.drop_guard(),
         });
         let mut drivers = self.drivers.lock();
-        drivers.retain(|known| known.strong_count() > 0);
+        drivers.retain(|driver| driver.strong_count() > 0);
         drivers.push(Arc::downgrade(&instance));
         self.changed.send_replace(());
         Ok(instance)
@@ -183,7 +183,8 @@ mod tests {
                 )
                 .unwrap()
         };
-        let (old, new) = (register(), register());
+        let old = register();
+        let new = register();
         assert!(Arc::ptr_eq(&manager.driver("d").unwrap(), &new));
         new.is_reachable.store(new.socket.responds().await, Relaxed);
         assert!(Arc::ptr_eq(&manager.driver("d").unwrap(), &old));

@@ -1,9 +1,8 @@
 //! The health of a DRA driver's devices, from its `DRAResourceHealth` stream.
 
-use super::wire::{DeviceHealth, NodeWatchResourcesResponse};
-use crate::devices::wire::Empty;
 use crate::plugin::PluginClient;
 use daemon::backoff::Backoff;
+use kubelet_proto::dra_health::{DeviceHealth, HealthStatus, NodeWatchResourcesRequest, NodeWatchResourcesResponse};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,7 +69,9 @@ impl DriverHealth {
     }
 
     async fn follow(&self, socket: &PluginClient, method: &'static str) -> Result<(), Status> {
-        let mut stream = socket.stream::<_, NodeWatchResourcesResponse>(method, Empty {}).await?;
+        let mut stream = socket
+            .stream::<_, NodeWatchResourcesResponse>(method, NodeWatchResourcesRequest {})
+            .await?;
         loop {
             let expiry = self.reports.lock().values().map(|(_, expiry)| *expiry).min();
             let expiry = expiry.unwrap_or_else(|| Instant::now() + DEFAULT_TIMEOUT);
@@ -86,24 +87,26 @@ impl DriverHealth {
 
     /// Records reports and drops expired ones.
     fn update(&self, devices: Vec<DeviceHealth>, now: Instant) {
-        let (mut reports, mut has_changed) = (self.reports.lock(), false);
+        let mut reports = self.reports.lock();
+        let mut has_changed = false;
         for device in devices {
-            let timeout = u32::try_from(device.timeout_seconds)
+            let timeout = u32::try_from(device.health_check_timeout_seconds)
                 .ok()
                 .filter(|seconds| *seconds > 0);
             let expiry = now + timeout.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
+            let health = match device.health() {
+                HealthStatus::Healthy => "Healthy",
+                HealthStatus::Unhealthy => "Unhealthy",
+                HealthStatus::Unknown => "Unknown",
+            };
             let mut message = device.message;
             if message.len() > MAX_MESSAGE_BYTES {
                 let end = (0..=MAX_MESSAGE_BYTES - 3).rfind(|end| message.is_char_boundary(*end));
                 message.replace_range(end.unwrap_or(0).., "...");
             }
-            let health = match device.health {
-                1 => "Healthy",
-                2 => "Unhealthy",
-                _ => "Unknown",
-            };
-            let (id, report) = (device.device.unwrap_or_default(), HealthReport { health, message });
-            let before = reports.insert((id.pool, id.device), (report.clone(), expiry));
+            let id = device.device.unwrap_or_default();
+            let report = HealthReport { health, message };
+            let before = reports.insert((id.pool_name, id.device_name), (report.clone(), expiry));
             has_changed |= before.is_none_or(|(before, _)| before != report);
         }
         let count = reports.len();
@@ -116,20 +119,22 @@ impl DriverHealth {
 
 #[cfg(test)]
 mod tests {
-    use super::super::wire::DeviceIdentifier;
     use super::*;
+    use kubelet_proto::dra_health::DeviceIdentifier;
 
     #[test]
     fn reports_expire_and_only_changes_are_signalled() {
         let (sender, mut changes) = watch::channel(());
-        let (health, start) = (DriverHealth::new(sender), Instant::now());
+        let health = DriverHealth::new(sender);
+        let start = Instant::now();
         let report = DeviceHealth {
             device: Some(DeviceIdentifier {
-                pool: "p".into(),
-                device: "d".into(),
+                pool_name: "p".into(),
+                device_name: "d".into(),
             }),
-            health: 2,
-            timeout_seconds: 10,
+            health: HealthStatus::Unhealthy.into(),
+            last_updated_time: 0,
+            health_check_timeout_seconds: 10,
             message: "é".repeat(1000),
         };
         for (second, reports, expected) in [
@@ -139,7 +144,8 @@ mod tests {
             (15, Vec::new(), ("Unknown", 0, true)),
         ] {
             health.update(reports, start + Duration::from_secs(second));
-            let (found, has_changed) = (health.get("p", "d"), changes.borrow_and_update().has_changed());
+            let found = health.get("p", "d");
+            let has_changed = changes.borrow_and_update().has_changed();
             assert_eq!((found.health, found.message.len(), has_changed), expected, "{second}");
         }
     }

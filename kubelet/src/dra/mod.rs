@@ -5,16 +5,20 @@ pub(crate) mod drivers;
 pub(crate) mod extended;
 mod health;
 mod prepared;
-pub mod wire;
+pub mod versions;
 
 use crate::cluster::{ClusterApi, ClusterApiError};
-use crate::devices::wire::{CdiDevice as Device, ContainerAllocateResponse};
 use crate::isolation::KeyedSemaphore;
 use crate::state_file;
 use api::Object as _;
 use api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
 use api::features::Feature;
 use drivers::DriverInstance;
+use kubelet_proto::device_plugin::{CdiDevice, ContainerAllocateResponse};
+use kubelet_proto::dra::{
+    Device, NodePrepareResourcesRequest, NodePrepareResourcesResponse, NodeUnprepareResourcesRequest,
+    NodeUnprepareResourcesResponse,
+};
 use parking_lot::Mutex;
 use predicates::claim::{self, PodClaimRef};
 use prepared::{ClaimCheckpoint, ClaimInfo};
@@ -23,7 +27,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use tokio::sync::watch;
 use tonic::Status;
-use wire::{NodeResourcesRequest as Request, NodeUnprepareResourcesResponse};
 
 const FILE: &str = "claims.json";
 
@@ -52,7 +55,7 @@ pub(crate) struct ClaimedDevices {
     /// Its name in `allocatedResourcesStatus`; `None` for an extended resource.
     reference: Option<String>,
     /// Each with its driver.
-    pub devices: Vec<(String, wire::Device)>,
+    pub devices: Vec<(String, Device)>,
 }
 
 #[derive(Debug)]
@@ -93,25 +96,26 @@ impl DraManager {
         let mut claims: Vec<_> = claim::entries(pod)
             .map(|entry| PodClaimRef::resolve(pod, entry))
             .collect();
-        claims.extend(extended::claim_name(pod).cloned().map(PodClaimRef::Made));
+        claims.extend(extended::claim_name(pod).cloned().map(PodClaimRef::Generated));
         let mut wanted = Vec::new();
         for named in claims {
             let name = match &named {
                 PodClaimRef::None => continue,
-                PodClaimRef::Awaited => {
+                PodClaimRef::Pending => {
                     return Err(DraError::Claim(format!(
                         "pod \"{}\": ResourceClaim not created yet",
                         pod.key()
                     )));
                 }
-                PodClaimRef::Given(name) | PodClaimRef::Made(name) => name,
+                PodClaimRef::Named(name) | PodClaimRef::Generated(name) => name,
             };
             let found = cluster.resource_claim(pod.namespace(), name).await;
             let found = found.map_err(|error| DraError::Cluster(name.clone(), error))?;
             let found =
                 found.ok_or_else(|| DraError::Claim(format!("resourceclaims.resource.k8s.io {name:?} not found")))?;
-            if matches!(named, PodClaimRef::Made(_)) && !claim::is_generated_for(&found, pod.uid()) {
-                let (claim, pod) = (found.key(), pod.key());
+            if matches!(named, PodClaimRef::Generated(_)) && !claim::is_generated_for(&found, pod.uid()) {
+                let claim = found.key();
+                let pod = pod.key();
                 return Err(DraError::Claim(format!(
                     "ResourceClaim {claim} was not created for pod {pod} (pod is not owner)"
                 )));
@@ -137,7 +141,7 @@ impl DraManager {
             wanted.push((found.uid().to_owned(), entry));
         }
         for (uid, entry) in wanted {
-            let _turn = self.claim_locks.acquire(uid.clone()).await;
+            let _lock = self.claim_locks.acquire(uid.clone()).await;
             self.update_checkpoint(|prepared| {
                 let entry = prepared.0.entry(uid.clone()).or_insert(entry);
                 entry.pods.insert(pod.uid().to_owned());
@@ -152,27 +156,27 @@ impl DraManager {
 
     async fn prepare_one(&self, uid: &str, entry: &ClaimInfo, name: &str) -> Result<(), DraError> {
         let driver = self.driver(name)?;
-        let request = Request {
+        let request = NodePrepareResourcesRequest {
             claims: vec![entry.to_wire(uid)],
         };
-        let answer: Result<wire::NodePrepareResourcesResponse, Status> =
+        let response: Result<NodePrepareResourcesResponse, Status> =
             driver.socket.call(driver.version.prepare, request).await;
-        let mut answer =
-            answer.map_err(|status| DraError::Driver(format!("NodePrepareResources: {}", status.message())))?;
+        let mut response =
+            response.map_err(|status| DraError::Driver(format!("NodePrepareResources: {}", status.message())))?;
         let claim = &entry.name;
-        let answer = answer.claims.remove(uid);
-        let answer =
-            answer.ok_or_else(|| DraError::Driver(format!("NodePrepareResources skipped ResourceClaim {claim}")))?;
-        if !answer.error.is_empty() {
+        let response = response.claims.remove(uid);
+        let response =
+            response.ok_or_else(|| DraError::Driver(format!("NodePrepareResources skipped ResourceClaim {claim}")))?;
+        if !response.error.is_empty() {
             let why = format!(
                 "NodePrepareResources failed for ResourceClaim {claim}: {}",
-                answer.error
+                response.error
             );
             return Err(DraError::Driver(why));
         }
         self.update_checkpoint(|prepared| {
             if let Some(entry) = prepared.0.get_mut(uid) {
-                entry.mark_prepared(name, &answer.devices);
+                entry.mark_prepared(name, &response.devices);
             }
         })
     }
@@ -214,24 +218,25 @@ impl DraManager {
             .flat_map(|it| it.devices);
         let mut seen = BTreeSet::new();
         let names = devices
-            .flat_map(|(_, device)| device.named)
+            .flat_map(|(_, device)| device.cdi_device_ids)
             .filter(|name| seen.insert(name.clone()));
         ContainerAllocateResponse {
-            named: names.map(|name| Device { name }).collect(),
+            cdi_devices: names.map(|name| CdiDevice { name }).collect(),
             ..ContainerAllocateResponse::default()
         }
     }
 
     /// The entries of a container's `allocatedResourcesStatus` for its claims.
     pub(crate) fn container_health(&self, pod: &Pod, container: &Container) -> Vec<ResourceStatus> {
-        let health = |(driver, device): (String, wire::Device)| {
+        let health = |(driver, device): (String, Device)| {
             let report = self
                 .driver(&driver)
-                .map(|it| it.health.get(&device.pool, &device.device));
-            let (report, id) = (report.unwrap_or_default(), device.named.first().cloned());
+                .map(|it| it.health.get(&device.pool_name, &device.device_name));
+            let report = report.unwrap_or_default();
+            let id = device.cdi_device_ids.first().cloned();
             let has_message = !report.message.is_empty() && Feature::ResourceHealthStatusMessage.enabled();
             ResourceHealth {
-                resource_id: id.unwrap_or_else(|| format!("{driver}/{}/{}", device.pool, device.device)),
+                resource_id: id.unwrap_or_else(|| format!("{driver}/{}/{}", device.pool_name, device.device_name)),
                 health: Some(report.health.to_owned()),
                 message: has_message.then_some(report.message),
             }
@@ -259,7 +264,7 @@ impl DraManager {
     pub(crate) async fn release(&self, pod: &str) -> Result<(), DraError> {
         let used = self.prepared.lock().claims_of_pod(pod);
         for uid in used {
-            let _turn = self.claim_locks.acquire(uid.clone()).await;
+            let _lock = self.claim_locks.acquire(uid.clone()).await;
             let entry = self.prepared.lock().0.get(&uid).cloned().unwrap_or_default();
             if entry.pods.len() == 1 {
                 for name in entry.drivers() {
@@ -278,18 +283,18 @@ impl DraManager {
 
     async fn unprepare(&self, uid: &str, entry: &ClaimInfo, name: &str) -> Result<(), DraError> {
         let driver = self.driver(name)?;
-        let request = Request {
+        let request = NodeUnprepareResourcesRequest {
             claims: vec![entry.to_wire(uid)],
         };
-        let answer: Result<NodeUnprepareResourcesResponse, Status> =
+        let response: Result<NodeUnprepareResourcesResponse, Status> =
             driver.socket.call(driver.version.unprepare, request).await;
-        let answer =
-            answer.map_err(|status| DraError::Driver(format!("NodeUnprepareResources: {}", status.message())))?;
-        match answer.claims.get(uid) {
-            Some(answer) if answer.error.is_empty() => Ok(()),
-            Some(answer) => Err(DraError::Driver(format!(
+        let response =
+            response.map_err(|status| DraError::Driver(format!("NodeUnprepareResources: {}", status.message())))?;
+        match response.claims.get(uid) {
+            Some(response) if response.error.is_empty() => Ok(()),
+            Some(response) => Err(DraError::Driver(format!(
                 "NodeUnprepareResources failed for ResourceClaim {}: {}",
-                entry.name, answer.error
+                entry.name, response.error
             ))),
             None => Err(DraError::Driver(format!(
                 "NodeUnprepareResources skipped ResourceClaim {}",

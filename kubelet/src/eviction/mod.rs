@@ -72,7 +72,7 @@ pub struct EvictionManager {
 
 /// The image file system's mount point, and whether it is separate from the kubelet's.
 struct ImageFsLocation {
-    place: PathBuf,
+    path: PathBuf,
     is_dedicated: bool,
 }
 
@@ -89,7 +89,7 @@ impl EvictionManager {
         let mut memory = ThresholdHistory::default();
         let mut images = None;
         let mut progress = ReclaimProgress::default();
-        let trouble = FailureLog::new(
+        let failure_log = FailureLog::new(
             "reclaim node resources",
             "stop some pods, or free disk space on the node",
         );
@@ -104,16 +104,16 @@ impl EvictionManager {
             let verdict =
                 evaluate::evaluate_thresholds(thresholds, *transition, &mut memory, &observations, monotonic_now());
             self.pressures
-                .send_if_modified(|known| std::mem::replace(known, verdict.pressures.clone()) != verdict.pressures);
+                .send_if_modified(|current| std::mem::replace(current, verdict.pressures.clone()) != verdict.pressures);
             let acted = match verdict.reclaim {
                 None => {
-                    trouble.succeeded();
+                    failure_log.succeeded();
                     false
                 }
                 Some(threshold) => {
-                    let reclaim = self.reclaim(&threshold, images.as_ref(), &observations, &trouble, &mut progress);
+                    let reclaim = self.reclaim(&threshold, images.as_ref(), &observations, &failure_log, &mut progress);
                     catch_panic(reclaim).await.unwrap_or_else(|error| {
-                        trouble.failed(&format!("{error:#}"));
+                        failure_log.failed(&format!("{error:#}"));
                         false
                     })
                 }
@@ -127,18 +127,19 @@ impl EvictionManager {
     }
 
     async fn find_image_fs(&self) -> Option<ImageFsLocation> {
-        let place = self.meter.runtime.image_fs_path().await?;
+        let path = self.meter.runtime.image_fs_path().await?;
         Some(ImageFsLocation {
-            is_dedicated: stats::on_different_file_systems(&place, &self.meter.root),
-            place,
+            is_dedicated: stats::on_different_file_systems(&path, &self.meter.root),
+            path,
         })
     }
 
     async fn observe(&self, images: Option<&ImageFsLocation>) -> SignalObservations {
-        let (cgroups, root) = (self.meter.cgroups.clone(), self.meter.root.clone());
-        let images = images.map(|images| images.place.clone());
+        let cgroups = self.meter.cgroups.clone();
+        let root = self.meter.root.clone();
+        let images = images.map(|images| images.path.clone());
         let pods_memory = self.pods_memory;
-        let look = move || {
+        let read_signals = move || {
             let amount = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
             let observation = |available: u64, capacity: u64| SignalObservation {
                 available: amount(available),
@@ -155,14 +156,17 @@ impl EvictionManager {
                 let left = limit.saturating_sub(memory.working_set);
                 all.insert(EvictionSignal::AllocatableMemory, observation(left, limit));
             }
-            let (most, now) = machine::tasks();
-            all.insert(EvictionSignal::Pids, observation(most.saturating_sub(now), most));
+            let (max_pids, now) = machine::tasks();
+            all.insert(
+                EvictionSignal::Pids,
+                observation(max_pids.saturating_sub(now), max_pids),
+            );
             let file_systems = [
                 (Some(root), EvictionSignal::NodeFs, EvictionSignal::NodeFsInodes),
                 (images, EvictionSignal::ImageFs, EvictionSignal::ImageFsInodes),
             ];
-            for (place, bytes, inodes) in file_systems {
-                let Some(disk) = place.and_then(|place| FsSpace::read(&place).ok()) else {
+            for (path, bytes, inodes) in file_systems {
+                let Some(disk) = path.and_then(|path| FsSpace::read(&path).ok()) else {
                     continue;
                 };
                 all.insert(bytes, observation(disk.available, disk.total));
@@ -173,7 +177,7 @@ impl EvictionManager {
             }
             all
         };
-        tokio::task::spawn_blocking(look).await.unwrap_or_default()
+        tokio::task::spawn_blocking(read_signals).await.unwrap_or_default()
     }
 
     /// Reclaims the resource. Returns whether a pod was evicted.
@@ -182,7 +186,7 @@ impl EvictionManager {
         threshold: &EvictionThreshold,
         images: Option<&ImageFsLocation>,
         observations: &SignalObservations,
-        trouble: &FailureLog,
+        failure_log: &FailureLog,
         progress: &mut ReclaimProgress,
     ) -> anyhow::Result<bool> {
         let signal = threshold.signal;
@@ -203,7 +207,7 @@ impl EvictionManager {
                     .collection
                     .run((), COLLECTION_TIMEOUT, async move { collector.reclaim_all().await });
             if let Err(error) = collected.await.context("garbage collection").flatten() {
-                trouble.failed(&format!("{error:#}"));
+                failure_log.failed(&format!("{error:#}"));
             }
             if evaluate::is_resolved(&self.policy.thresholds, &self.observe(images).await) {
                 return Ok(false);
@@ -220,7 +224,7 @@ impl EvictionManager {
                 .get(pod.uid())
                 .is_none_or(|deadline| *deadline > Instant::now())
         });
-        let figures = if signal.pressure() == PressureCondition::Disk {
+        let stats = if signal.pressure() == PressureCondition::Disk {
             let measured = self.meter.disks.measure_pods(pods.clone(), SignedDuration::ZERO);
             let _ = tokio::time::timeout(MEASUREMENT_TIMEOUT, measured).await;
             self.meter
@@ -229,8 +233,7 @@ impl EvictionManager {
         } else {
             self.meter.collect(StatsDetail::CpuAndMemory).await?
         };
-        let uses: Vec<Option<PodEvictionUsage>> =
-            pods.iter().map(|pod| pod_usage(pod, &figures, is_dedicated)).collect();
+        let uses: Vec<Option<PodEvictionUsage>> = pods.iter().map(|pod| pod_usage(pod, &stats, is_dedicated)).collect();
         let candidates: Vec<EvictionCandidate<'_>> = pods
             .iter()
             .map(AsRef::as_ref)
@@ -271,7 +274,7 @@ impl EvictionManager {
         self.metrics.evictions.with_label_values(&[signal]).inc();
         let grace = match (threshold.is_hard(), self.policy.max_grace) {
             (true, _) => Some(HARD_EVICTION_GRACE_SECONDS),
-            (false, most) => Some(most).filter(|most| *most >= 0),
+            (false, max_grace) => Some(max_grace).filter(|max_grace| *max_grace >= 0),
         };
         let own_grace = pod
             .spec
@@ -299,14 +302,15 @@ impl EvictionManager {
 }
 
 /// `None` if the pod has no stats yet.
-fn pod_usage(pod: &Pod, figures: &StatsSnapshot, images_apart: bool) -> Option<PodEvictionUsage> {
-    let seen = figures.pod(pod.metadata.uid.as_deref()?)?;
+fn pod_usage(pod: &Pod, stats: &StatsSnapshot, images_apart: bool) -> Option<PodEvictionUsage> {
+    let seen = stats.pod(pod.metadata.uid.as_deref()?)?;
     let amount = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
     let on_disk = seen.on_disk.clone().unwrap_or_default();
     let layers: DiskUsage = seen.containers.iter().filter_map(|container| container.layer).sum();
-    let (node_fs, image_fs) = match images_apart {
-        true => (on_disk.ephemeral(), layers),
-        false => (on_disk.ephemeral() + layers, on_disk.ephemeral() + layers),
+    let (node_fs, image_fs) = if images_apart {
+        (on_disk.ephemeral(), layers)
+    } else {
+        (on_disk.ephemeral() + layers, on_disk.ephemeral() + layers)
     };
     let containers: BTreeMap<String, (i64, i64)> = seen
         .containers

@@ -81,7 +81,8 @@ pub(crate) fn eviction_message(
         _ => Quantity::bytes(u64::try_from(amount).unwrap_or(0)).to_string(),
     };
     let mut text = format!("The node was low on resource: {resource}. ");
-    let (floor, available) = (threshold.floor.resolve(observed.capacity), observed.available);
+    let floor = threshold.floor.resolve(observed.capacity);
+    let available = observed.available;
     text.push_str(&format!(
         "Threshold quantity: {}, available: {}. ",
         shown(floor),
@@ -101,10 +102,10 @@ pub(crate) fn eviction_message(
             .as_ref()
             .and_then(|resources| resources.requests.as_ref());
         let request = requests.and_then(|requests| requests.get(resource));
-        let asked = request
+        let requested = request
             .and_then(|request| Quantity::parse(&request.0).ok())
             .map_or(0, |request| request.as_i64());
-        if used > asked {
+        if used > requested {
             let request = request.map_or("0", |request| request.0.as_str());
             text.push_str(&format!(
                 "Container {} was using {}, request is {request}, has larger consumption of {resource}. ",
@@ -206,7 +207,8 @@ mod tests {
             let chosen = select_victim(signal, &candidates).and_then(|(pod, _)| pod.metadata.name.clone());
             assert_eq!(chosen.as_deref(), expected, "{what}");
         }
-        let (known, unknown) = (pod("known", 0, "0"), pod("unknown", 5, "0"));
+        let known = pod("known", 0, "0");
+        let unknown = pod("unknown", 5, "0");
         let little = used(9);
         let chosen = select_victim(EvictionSignal::Memory, &[(&known, Some(&little)), (&unknown, None)]);
         assert_eq!(chosen, Some((&unknown, None)));

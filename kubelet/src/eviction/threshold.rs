@@ -145,7 +145,8 @@ pub(crate) struct ThresholdSettings<'a> {
 ///
 /// One line that names the key.
 pub(crate) fn parse(texts: ThresholdSettings<'_>) -> Result<Vec<EvictionThreshold>, String> {
-    let (mut grace, mut reclaim) = (BTreeMap::new(), BTreeMap::new());
+    let mut grace = BTreeMap::new();
+    let mut reclaim = BTreeMap::new();
     for (name, text) in texts.grace {
         let Some(signal) = parse_signal("evictionSoftGracePeriod", name)? else {
             continue;
@@ -201,8 +202,8 @@ fn parse_signal(key: &str, name: &str) -> Result<Option<EvictionSignal>, String>
     if CONTAINERFS_SIGNALS.contains(&name) {
         return Ok(None);
     }
-    let known = SIGNAL_NAMES.iter().find(|(_, known)| *known == name);
-    known.map(|(signal, _)| Some(*signal)).ok_or_else(|| {
+    let entry = SIGNAL_NAMES.iter().find(|(_, entry)| *entry == name);
+    entry.map(|(signal, _)| Some(*signal)).ok_or_else(|| {
         let names: Vec<&str> = SIGNAL_NAMES.iter().map(|(_, name)| *name).collect();
         format!("{key}: expected one of {}, found {name:?}", names.join(", "))
     })

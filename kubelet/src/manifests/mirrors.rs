@@ -106,7 +106,7 @@ impl MirrorPodManager {
 
     /// Reconciles mirror pods until `stop`. Call once the API's pods are known.
     pub async fn run(&self, cluster: &dyn ClusterApi, metrics: &Metrics, stop: CancellationToken) {
-        let trouble = FailureLog::new("publish the node's mirror pods", API_REMEDY);
+        let failure_log = FailureLog::new("publish the node's mirror pods", API_REMEDY);
         let refusals = FailureLog::new(
             "publish a mirror pod",
             "correct the static pod's manifest, or the policy that rejects it; the pod runs regardless",
@@ -140,7 +140,7 @@ impl MirrorPodManager {
                     let log = if matches!(error, ClusterApiError::Refused(_)) {
                         &refusals
                     } else {
-                        &trouble
+                        &failure_log
                     };
                     log.failed(&format!("{}: {error}", pod.key()));
                 }
@@ -148,7 +148,7 @@ impl MirrorPodManager {
                 pause = pause.min(pacer.wait(Instant::now()).unwrap_or(RECREATE_DELAY));
             }
             if held.is_empty() {
-                trouble.succeeded();
+                failure_log.succeeded();
                 refusals.succeeded();
             }
             pacers.retain(|_, pacer| !pacer.is_idle(Instant::now()));
@@ -164,8 +164,8 @@ impl MirrorPodManager {
         match change {
             MirrorChange::Create(pod) => {
                 // If it already exists, the informer will report it.
-                if let Some(made) = cluster.create_pod(&build_mirror_pod(pod, &cluster.node())).await? {
-                    self.observe(Arc::new(made));
+                if let Some(created) = cluster.create_pod(&build_mirror_pod(pod, &cluster.node())).await? {
+                    self.observe(Arc::new(created));
                 }
             }
             MirrorChange::Delete(mirror) => match cluster
@@ -256,12 +256,12 @@ mod tests {
     fn each_static_pod_gets_one_current_mirror() {
         let own = pod(serde_json::json!({source::HASH_ANNOTATION: "1"}), false);
         let shows = |hash: &str, deleted: bool| pod(serde_json::json!({source::MIRROR_ANNOTATION: hash}), deleted);
-        let (good, old, deleted) = (shows("1", false), shows("0", false), shows("1", true));
-        let (create, delete) = (
-            || MirrorChange::Create(own.clone()),
-            |pod: &Arc<Pod>| MirrorChange::Delete(pod.clone()),
-        );
-        for (what, is_there, shown, expected) in [
+        let good = shows("1", false);
+        let old = shows("0", false);
+        let deleted = shows("1", true);
+        let create = || MirrorChange::Create(own.clone());
+        let delete = |pod: &Arc<Pod>| MirrorChange::Delete(pod.clone());
+        for (what, exists, shown, expected) in [
             ("missing", true, None, vec![create()]),
             ("there", true, Some(&good), vec![]),
             ("another", true, Some(&old), vec![delete(&old), create()]),
@@ -269,7 +269,7 @@ mod tests {
             ("without its file", false, Some(&good), vec![delete(&good)]),
         ] {
             let map = |pod: Option<&Arc<Pod>>| pod.map(|pod| (key(pod), pod.clone())).into_iter().collect();
-            assert_eq!(plan(&map(is_there.then_some(&own)), &map(shown)), expected, "{what}");
+            assert_eq!(plan(&map(exists.then_some(&own)), &map(shown)), expected, "{what}");
         }
     }
 

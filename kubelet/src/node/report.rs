@@ -49,14 +49,14 @@ pub(crate) struct NodeStatusReporter {
     pub machine: MachineCapacity,
     pub pressures: watch::Receiver<BTreeSet<PressureCondition>>,
     /// Whether the node is shutting down.
-    pub ends: watch::Receiver<bool>,
+    pub is_shutting_down: watch::Receiver<bool>,
     /// CSI volumes in use, by their names in the node status.
     pub volumes: watch::Receiver<BTreeSet<String>>,
     pub network_ready: watch::Sender<bool>,
     /// Publishes the runtime's features.
     pub features: watch::Sender<Option<RuntimeFeatures>>,
     /// Publishes the Node, whose labels and taints admission uses.
-    pub known: watch::Sender<Arc<Node>>,
+    pub observed_node: watch::Sender<Arc<Node>>,
     pub recorder: EventRecorder,
     pub metrics: Arc<Metrics>,
     pub devices: Arc<DeviceManager>,
@@ -101,7 +101,7 @@ impl NodeStatusReporter {
     /// Creates the Node object or adopts the existing one, retrying until it succeeds.
     pub(crate) async fn register(&self, stop: &CancellationToken) -> Option<Node> {
         let api = self.client.api::<Node>();
-        let trouble = FailureLog::new("register the node", API_REMEDY);
+        let failure_log = FailureLog::new("register the node", API_REMEDY);
         let mut pacer = WritePacer::default();
         while !stop.is_cancelled() {
             let state = self.runtime_state().await;
@@ -112,7 +112,7 @@ impl NodeStatusReporter {
             }
             let wanted = self.build_node(&state).await;
             // Static pods are admitted against it before the node is registered.
-            self.known.send_replace(Arc::new(wanted.clone()));
+            self.observed_node.send_replace(Arc::new(wanted.clone()));
             let outcome = match api.create(&wanted).await {
                 Err(error) if error.is_already_exists() => self.adopt(wanted).await,
                 other => other,
@@ -120,13 +120,13 @@ impl NodeStatusReporter {
             match outcome {
                 Ok(node) => {
                     tracing::info!(node = node.name(), "registered");
-                    self.known.send_replace(Arc::new(node.clone()));
+                    self.observed_node.send_replace(Arc::new(node.clone()));
                     return Some(node);
                 }
                 // A new cluster is waiting for its first node, so retry quickly while the API server starts.
-                Err(error) if error.is_transport() || error.is_not_served() => trouble.failed(&error),
+                Err(error) if error.is_transport() || error.is_not_served() => failure_log.failed(&error),
                 Err(error) => {
-                    trouble.failed(&error);
+                    failure_log.failed(&error);
                     pacer.record(Err(&ClusterApiError::from(&error)), Instant::now().into());
                 }
             }
@@ -181,8 +181,8 @@ impl NodeStatusReporter {
             report: self.settings.file.node_status_report_frequency,
             ..Default::default()
         };
-        let trouble = FailureLog::new("report the node's status", API_REMEDY);
-        let (mut pressures, mut ends) = (self.pressures.clone(), self.ends.clone());
+        let failure_log = FailureLog::new("report the node's status", API_REMEDY);
+        let (mut pressures, mut is_shutting_down) = (self.pressures.clone(), self.is_shutting_down.clone());
         let (mut volumes, mut devices) = (self.volumes.clone(), self.devices.changes());
         let mut silence = RuntimeOutage::default();
         loop {
@@ -190,7 +190,7 @@ impl NodeStatusReporter {
             let ready = state.problem.is_empty() && state.network_problem.is_empty();
             self.publish(&state);
             if !silence.is_within_grace(state.is_silent, Instant::now()) {
-                self.report_if_due(&state, &mut due, &trouble).await;
+                self.report_if_due(&state, &mut due, &failure_log).await;
             }
             let pause = match (ready, due.last.is_some()) {
                 (false, _) => NETWORK_POLL,
@@ -201,7 +201,7 @@ impl NodeStatusReporter {
                 () = tokio::time::sleep(pause) => {}
                 // The sender lives as long as the eviction manager.
                 Ok(()) = pressures.changed() => {}
-                Ok(()) = ends.changed() => {}
+                Ok(()) = is_shutting_down.changed() => {}
                 Ok(()) = volumes.changed() => {}
                 Ok(()) = devices.changed() => {}
                 () = stop.cancelled() => return,
@@ -209,7 +209,7 @@ impl NodeStatusReporter {
         }
     }
 
-    async fn report_if_due(&self, state: &RuntimeState, due: &mut ReportSchedule, trouble: &FailureLog) {
+    async fn report_if_due(&self, state: &RuntimeState, due: &mut ReportSchedule, failure_log: &FailureLog) {
         let status = self.status(state).await;
         if !due.is_check_due(&status) {
             return;
@@ -226,7 +226,7 @@ impl NodeStatusReporter {
         };
         if is_exhausted {
             self.metrics.budgets_exhausted.with_label_values(&["nodes"]).inc();
-            let node = self.known.borrow().clone();
+            let node = self.observed_node.borrow().clone();
             self.recorder.event(
                 node.as_ref(),
                 EventType::Warning,
@@ -236,13 +236,13 @@ impl NodeStatusReporter {
         }
         match outcome {
             Ok(written) => {
-                trouble.succeeded();
+                failure_log.succeeded();
                 due.record_success(status, written);
             }
             // A concurrent write.
             Err(error) if error.is_conflict() => due.record_failure(),
             Err(error) => {
-                trouble.failed(&error);
+                failure_log.failed(&error);
                 due.record_failure();
             }
         }
@@ -252,7 +252,7 @@ impl NodeStatusReporter {
     fn publish(&self, state: &RuntimeState) {
         let ready = state.problem.is_empty() && state.network_problem.is_empty();
         self.network_ready
-            .send_if_modified(|known| std::mem::replace(known, ready) != ready);
+            .send_if_modified(|current| std::mem::replace(current, ready) != ready);
         if state.problem.is_empty() && *self.features.borrow() != Some(state.features.clone()) {
             self.features.send_replace(Some(state.features.clone()));
         }
@@ -281,17 +281,17 @@ impl NodeStatusReporter {
                 written
             }
         };
-        self.known.send_replace(Arc::new(node));
+        self.observed_node.send_replace(Arc::new(node));
         Ok(write)
     }
 
     fn record_startup_events(&self, node: &Node) {
-        let tell = |reason: &str, message: &str| self.recorder.event(node, EventType::Normal, reason, message);
-        tell("Starting", "Starting kubelet.");
-        tell("NodeAllocatableEnforced", "Updated Node Allocatable limit across pods");
+        let record_event = |reason: &str, message: &str| self.recorder.event(node, EventType::Normal, reason, message);
+        record_event("Starting", "Starting kubelet.");
+        record_event("NodeAllocatableEnforced", "Updated Node Allocatable limit across pods");
         let conditions = node.status.clone().unwrap_or_default();
         for reason in conditions::events(&NodeStatus::default(), &conditions) {
-            tell(reason, &format!("Node {} status is now: {reason}", node.name()));
+            record_event(reason, &format!("Node {} status is now: {reason}", node.name()));
         }
     }
 
@@ -312,9 +312,9 @@ impl NodeStatusReporter {
             }
         }
         let status = match self.runtime.status().await {
-            Ok(answer) => {
-                state.features = RuntimeFeatures::from_status(&answer);
-                answer.status.unwrap_or_default()
+            Ok(response) => {
+                state.features = RuntimeFeatures::from_status(&response);
+                response.status.unwrap_or_default()
             }
             Err(error) => {
                 state.problem = format!("container runtime status check may not have completed yet: {error}");
@@ -385,7 +385,11 @@ impl NodeStatusReporter {
             type_: kind.to_owned(),
             address,
         };
-        let ips = address::node_ips(&settings.node_ip.to_string(), settings.second_ip, &self.known.borrow());
+        let ips = address::node_ips(
+            &settings.node_ip.to_string(),
+            settings.second_ip,
+            &self.observed_node.borrow(),
+        );
         let ips = ips.into_iter().map(|ip| address("InternalIP", ip));
         let addresses = ips.chain([address("Hostname", settings.node_name.clone())]).collect();
         let endpoint = DaemonEndpoint {
@@ -431,7 +435,11 @@ impl NodeStatusReporter {
                 .into_iter()
                 .filter(|text| !text.is_empty())
                 .chain(self.relist.healthy().err())
-                .chain(self.ends.borrow().then(|| "node is shutting down".to_owned()))
+                .chain(
+                    self.is_shutting_down
+                        .borrow()
+                        .then(|| "node is shutting down".to_owned()),
+                )
                 .collect(),
         }
     }
@@ -506,10 +514,11 @@ mod tests {
     fn runtime_restart_is_tolerated() {
         let start = Instant::now();
         let mut silence = RuntimeOutage::default();
-        let mut look = |seconds, is_silent| silence.is_within_grace(is_silent, start + Duration::from_secs(seconds));
-        assert!(!look(0, true), "nobody has heard of it yet");
-        assert!(!look(1, false));
-        assert!(look(2, true) && look(30, true) && !look(31, true));
-        assert!(!look(40, false) && look(41, true));
+        let mut is_within_grace =
+            |seconds, is_silent| silence.is_within_grace(is_silent, start + Duration::from_secs(seconds));
+        assert!(!is_within_grace(0, true), "nobody has heard of it yet");
+        assert!(!is_within_grace(1, false));
+        assert!(is_within_grace(2, true) && is_within_grace(30, true) && !is_within_grace(31, true));
+        assert!(!is_within_grace(40, false) && is_within_grace(41, true));
     }
 }

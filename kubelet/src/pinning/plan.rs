@@ -79,14 +79,13 @@ impl PinningPlanner {
             .collect();
         let mut free = self.free_resources(others, devices);
         let of_pod = peak(demands.iter().map(|(lifetime, _, demand)| (*lifetime, demand)));
-        let (mut own, mut reusable) = (Vec::<ContainerAssignment>::new(), CpuSet::new());
+        let mut own = Vec::<ContainerAssignment>::new();
+        let mut reusable = CpuSet::new();
         let is_aligned = self.policy.topology != TopologyPolicy::None;
         for (lifetime, container, demand) in demands.iter().filter(|(.., demand)| !demand.is_empty()) {
             let name = &container.name;
-            let (count, threads) = (
-                demand.get("cpu").map_or(0, |count| *count as usize),
-                self.topology.threads_per_core(),
-            );
+            let count = demand.get("cpu").map_or(0, |count| *count as usize);
+            let threads = self.topology.threads_per_core();
             if self.policy.full_cores_only && count % threads != 0 {
                 return Err(PinningError::SplitCore(count, threads));
             }
@@ -105,15 +104,17 @@ impl PinningPlanner {
             };
             let mut cpus = CpuSet::new();
             // The CPUs of an init container that has exited go to the containers after it.
-            for pool in [&(&reusable & &local), &local, &free.cpus] {
-                cpus.extend(self.choose_cpus(&(pool - &cpus), count - cpus.len()));
+            let reusable_local = &reusable & &local;
+            for pool in [&reusable_local, &local, &free.cpus] {
+                let remaining = pool - &cpus;
+                cpus.extend(self.choose_cpus(&remaining, count - cpus.len()));
             }
             // With a strict reservation, the other containers would have no CPU left.
             let takes_all = self.policy.strict_reservation && count > 0 && (&free.cpus - &reusable).is_subset(&cpus);
             if cpus.len() < count || takes_all {
                 return Err(PinningError::Insufficient(name.clone()));
             }
-            let exits = matches!(lifetime, ContainerLifetime::InItsTurn);
+            let exits = matches!(lifetime, ContainerLifetime::Init);
             if exits {
                 reusable.extend(&cpus);
             } else {
@@ -165,9 +166,9 @@ impl PinningPlanner {
             let mut by_nodes: BTreeMap<&NumaSet, Vec<_>> = BTreeMap::new();
             for it in containers {
                 let lifetime = if it.exits {
-                    ContainerLifetime::InItsTurn
+                    ContainerLifetime::Init
                 } else {
-                    ContainerLifetime::FromItsTurn
+                    ContainerLifetime::Sidecar
                 };
                 by_nodes.entry(&it.nodes).or_default().push((lifetime, &it.memory));
             }

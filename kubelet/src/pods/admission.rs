@@ -30,7 +30,7 @@ pub struct PodAdmitter {
     pub features: watch::Receiver<Option<RuntimeFeatures>>,
     pub pressures: watch::Receiver<BTreeSet<PressureCondition>>,
     /// Whether the node is shutting down.
-    pub ends: watch::Receiver<bool>,
+    pub is_shutting_down: watch::Receiver<bool>,
 }
 
 impl PodAdmitter {
@@ -43,7 +43,7 @@ impl PodAdmitter {
             allocatable: &allocatable,
             features: &features,
             pressures: &pressures,
-            ends: *self.ends.borrow(),
+            is_shutting_down: *self.is_shutting_down.borrow(),
             apparmor: self.node.apparmor,
             sysctls: &self.node.sysctls,
         };
@@ -58,13 +58,13 @@ impl PodAdmitter {
         })
     }
 
-    fn try_admit<E>(&self, pod: &Arc<Pod>, judge: impl FnOnce(Vec<&Pod>) -> Result<(), E>) -> Result<(), E> {
+    fn try_admit<E>(&self, pod: &Arc<Pod>, admit: impl FnOnce(Vec<&Pod>) -> Result<(), E>) -> Result<(), E> {
         // Ignore force-deleted pods: their controller has already created a replacement, and would keep doing so if
         // that were rejected.
         let gone = self.pod_workers.deleted_uids();
         self.admitted.try_insert(pod, |mut others| {
             others.retain(|other| !gone.contains(other.uid()));
-            judge(others)
+            admit(others)
         })
     }
 

@@ -228,17 +228,21 @@ impl ProbeResults {
 
     /// `None` if the container has neither a startup nor a readiness probe.
     pub(super) fn started_and_ready(&self, id: &str) -> Option<(bool, bool)> {
-        let board = self.0.lock();
+        let results = self.0.lock();
         let [startup, readiness] =
-            [ProbeKind::Startup, ProbeKind::Readiness].map(|kind| board.get(&(id.to_owned(), kind)));
+            [ProbeKind::Startup, ProbeKind::Readiness].map(|kind| results.get(&(id.to_owned(), kind)));
         let passes = |good: Option<&Option<bool>>| good.is_none_or(|good| *good == Some(true));
         let is_asked = startup.or(readiness).is_some();
         is_asked.then(|| (passes(startup), passes(startup) && passes(readiness)))
     }
 
     pub(super) fn readiness(&self, observed: &ObservedPod) -> ContainerReadiness {
-        let board = self.0.lock();
-        let passes = |id: &str, kind| board.get(&(id.to_owned(), kind)).is_none_or(|good| *good == Some(true));
+        let results = self.0.lock();
+        let passes = |id: &str, kind| {
+            results
+                .get(&(id.to_owned(), kind))
+                .is_none_or(|good| *good == Some(true))
+        };
         let mut readiness = ContainerReadiness::default();
         for seen in observed.running() {
             if passes(&seen.id, ProbeKind::Startup) {
@@ -266,18 +270,25 @@ fn probes_of(container: &Container) -> impl Iterator<Item = (ProbeKind, &Probe)>
 /// kubelet restarted.
 fn initial_state(pod: &Pod, seen: &Seen, kind: ProbeKind) -> Option<bool> {
     let status = pod.status.as_ref();
-    let known = status.and_then(|status| {
+    let reported = status.and_then(|status| {
         let mut all = status
             .container_statuses
             .iter()
             .chain(&status.init_container_statuses)
             .flatten();
-        all.find(|known| known.container_id.as_deref().is_some_and(|id| id.ends_with(&seen.id)))
+        all.find(|reported| {
+            reported
+                .container_id
+                .as_deref()
+                .is_some_and(|id| id.ends_with(&seen.id))
+        })
     });
     match kind {
         ProbeKind::Liveness => Some(true),
-        ProbeKind::Readiness => Some(known.is_some_and(|known| known.ready)),
-        ProbeKind::Startup => known.and_then(|known| known.started).filter(|started| *started),
+        ProbeKind::Readiness => Some(reported.is_some_and(|reported| reported.ready)),
+        ProbeKind::Startup => reported
+            .and_then(|reported| reported.started)
+            .filter(|started| *started),
     }
 }
 
@@ -314,7 +325,7 @@ impl ProbeWorker {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
-            let begun = Instant::now();
+            let started = Instant::now();
             let result = match self.probe_once().await {
                 Err(error @ HandlerError::Unknown(_)) => {
                     // The runtime may be restarting, so this does not count as a result.
@@ -335,7 +346,7 @@ impl ProbeWorker {
             let (container, kind) = (&self.target.container.name, self.kind.name());
             self.metrics
                 .probes
-                .record(&self.pod, container, kind, result.is_ok(), begun.elapsed());
+                .record(&self.pod, container, kind, result.is_ok(), started.elapsed());
             match &result {
                 Ok(None) => {}
                 Ok(Some(warning)) => self.record_event(&format!("probe warning: {warning}"), "ProbeWarning"),
@@ -375,8 +386,8 @@ impl ProbeWorker {
     }
 
     fn startup_passed(&self) -> bool {
-        let board = self.reporter.board.0.lock();
-        board
+        let results = self.reporter.board.0.lock();
+        results
             .get(&(self.target.id.clone(), ProbeKind::Startup))
             .is_none_or(|good| *good == Some(true))
     }

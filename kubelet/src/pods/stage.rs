@@ -46,7 +46,7 @@ pub(super) enum PodStageEvent {
     /// Its object is deleted or being deleted.
     Deleted,
     /// Admitted.
-    LetIn,
+    Admitted,
     /// Rejected at admission.
     Refused(PodFailure),
     Done,
@@ -73,7 +73,7 @@ impl PodStage {
         use PodStage::{Arriving, Cleared, Ending, Gone, Running};
         use PodStageEvent as E;
         match (self, event) {
-            (Arriving, E::LetIn) => Running,
+            (Arriving, E::Admitted) => Running,
             (Arriving, E::Refused(failure)) => Ending(TerminationCause::Refused(failure)),
             (Running, E::Done) => Ending(TerminationCause::Done),
             (Running, E::Overdue(failure)) => Ending(TerminationCause::Overdue(failure)),
@@ -146,11 +146,12 @@ mod tests {
     /// Every stage with every event; a dot means no transition.
     #[test]
     fn transition_table_is_complete() {
-        let (first, last) = (eviction("Evicted", 30), eviction("Terminated", 1));
+        let first = eviction("Evicted", 30);
+        let last = eviction("Terminated", 1);
         let events = [
             PodStageEvent::Wanted,
             PodStageEvent::Deleted,
-            PodStageEvent::LetIn,
+            PodStageEvent::Admitted,
             PodStageEvent::Refused(failure("NodePorts")),
             PodStageEvent::Done,
             PodStageEvent::Overdue(failure("DeadlineExceeded")),
@@ -199,7 +200,7 @@ mod tests {
         let named = |name: &str| {
             stages
                 .iter()
-                .find(|(known, _)| known == name)
+                .find(|(stage_name, _)| stage_name == name)
                 .map(|(_, stage)| stage.clone())
         };
         for line in table.trim().lines().skip(1) {

@@ -58,7 +58,7 @@ pub struct PodStatusWriter {
     /// UIDs of recently deleted pods. Their workers still report, and reading such a pod would be denied.
     deleted: Mutex<VecDeque<String>>,
     wake: Notify,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl Default for PodStatusWriter {
@@ -67,7 +67,7 @@ impl Default for PodStatusWriter {
             pods: Mutex::default(),
             deleted: Mutex::default(),
             wake: Notify::new(),
-            trouble: FailureLog::new("write the status of pods", API_REMEDY),
+            failure_log: FailureLog::new("write the status of pods", API_REMEDY),
         }
     }
 }
@@ -201,8 +201,8 @@ impl PodStatusWriter {
         if objects.is_empty() {
             return;
         }
-        for ((update, version), answer) in updates.into_iter().zip(cluster.update_statuses(objects).await) {
-            self.finish(update, Some(version), answer, cluster, metrics);
+        for ((update, version), result) in updates.into_iter().zip(cluster.update_statuses(objects).await) {
+            self.finish(update, Some(version), result, cluster, metrics);
         }
     }
 
@@ -211,18 +211,18 @@ impl PodStatusWriter {
         &self,
         update: PendingStatus,
         sent: Option<u64>,
-        answer: Result<(), ClusterApiError>,
+        result: Result<(), ClusterApiError>,
         cluster: &dyn ClusterApi,
         metrics: &Metrics,
     ) {
         let (mut pods, pod) = (self.pods.lock(), &update.pod);
-        if matches!(answer, Err(ClusterApiError::NotFound(_))) {
+        if matches!(result, Err(ClusterApiError::NotFound(_))) {
             pods.remove(pod.uid());
         }
         let Some(entry) = pods.get_mut(pod.uid()) else { return };
         entry.is_in_flight = false;
         entry.superseded = sent.unwrap_or(entry.superseded);
-        if (sent.is_some() || answer.is_err()) && entry.pacer.record(answer.as_ref().copied(), Instant::now()) {
+        if (sent.is_some() || result.is_err()) && entry.pacer.record(result.as_ref().copied(), Instant::now()) {
             metrics.budgets_exhausted.with_label_values(&["pods"]).inc();
             cluster.event(
                 pod,
@@ -233,11 +233,11 @@ impl PodStatusWriter {
         }
         let was_refused = std::mem::replace(
             &mut entry.is_refused,
-            matches!(answer, Err(ClusterApiError::Refused(_))),
+            matches!(result, Err(ClusterApiError::Refused(_))),
         );
-        match answer {
+        match result {
             Ok(()) => {
-                self.trouble.succeeded();
+                self.failure_log.succeeded();
                 for waiter in update.waiting {
                     // The worker may have stopped waiting.
                     let _ = waiter.send(());
@@ -250,7 +250,7 @@ impl PodStatusWriter {
                 cluster.event(pod, EventKind::Warning, "FailedStatusUpdate", &message);
             }
             Err(ClusterApiError::Refused(_) | ClusterApiError::Conflict(_)) => {}
-            Err(error) => self.trouble.failed(&error),
+            Err(error) => self.failure_log.failed(&error),
         }
         match &mut entry.next {
             Some(newer) => newer.waiting.extend(update.waiting),

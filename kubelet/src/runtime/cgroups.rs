@@ -540,7 +540,8 @@ fn inherit_cpuset(mount: &Path, path: &Path) -> Result<()> {
     for part in path.strip_prefix("/").unwrap_or(path) {
         let directory = parent.join(part);
         for file in ["cpuset.cpus", "cpuset.mems"] {
-            let (from, to) = (parent.join(file), directory.join(file));
+            let from = parent.join(file);
+            let to = directory.join(file);
             let read = |path: &Path| std::fs::read_to_string(path).map_err(|source| cgroup_error(path, "read", source));
             if read(&to)?.trim().is_empty() {
                 write(&to, read(&from)?.trim())?;
@@ -631,8 +632,8 @@ mod tests {
             let cgroups = CgroupManager::from_mounts(&line, Path::new("/")).with_driver(driver);
             let path = cgroups.pod_path(&pod);
             assert_eq!(cgroups.container_path(&path, "c"), Path::new(container));
-            for made in cgroups.directories(&path) {
-                std::fs::create_dir_all(made)?;
+            for directory in cgroups.directories(&path) {
+                std::fs::create_dir_all(directory)?;
             }
             assert_eq!(cgroups.pods(), [("1-2".to_owned(), path)]);
         }

@@ -118,7 +118,7 @@ struct PullRecordState {
     /// Keyed by image name.
     pulls: BTreeMap<String, PullIntent>,
     /// The number of pulls started.
-    begun: u64,
+    pulls_started: u64,
 }
 
 /// The number of pulls started so far, and the IDs of images with records.
@@ -138,7 +138,7 @@ impl ImagePullRecords {
         let state = PullRecordState {
             records: state_file::read(&directory.join(RECORDS_FILE)),
             pulls: state_file::read(&directory.join(PULLS_FILE)),
-            begun: 0,
+            pulls_started: 0,
         };
         Self {
             directory,
@@ -174,7 +174,7 @@ impl ImagePullRecords {
     /// If the intent cannot be persisted.
     pub(crate) fn record_intent(&self, name: &str, before: Option<&str>) -> std::io::Result<()> {
         let mut state = self.state.lock();
-        state.begun += 1;
+        state.pulls_started += 1;
         let pull = state.pulls.entry(name.to_owned()).or_insert_with(|| PullIntent {
             before: before.map(str::to_owned),
             is_of_now: true,
@@ -207,9 +207,10 @@ impl ImagePullRecords {
                 let mut names: BTreeMap<String, ImageAccess> =
                     others.map(|tag| (repository(tag), everybody.clone())).collect();
                 let before = state.pulls.get(name).and_then(|pull| pull.before.as_ref());
-                match before == Some(&image.id) && self.policy.trusts_preloaded(name) {
-                    true => drop(names.insert(repository(name), everybody)),
-                    false => drop(names.remove(&repository(name))),
+                if before == Some(&image.id) && self.policy.trusts_preloaded(name) {
+                    drop(names.insert(repository(name), everybody))
+                } else {
+                    drop(names.remove(&repository(name)))
                 }
                 state.records.insert(image.id.clone(), names);
             }
@@ -233,7 +234,7 @@ impl ImagePullRecords {
 
     pub(crate) fn snapshot(&self) -> PullRecordsSnapshot {
         let state = self.state.lock();
-        PullRecordsSnapshot(state.begun, state.records.keys().cloned().collect())
+        PullRecordsSnapshot(state.pulls_started, state.records.keys().cloned().collect())
     }
 
     /// Removes the records of snapshot images that no longer exist, since they might come back by other means. Skipped
@@ -245,11 +246,11 @@ impl ImagePullRecords {
     pub(crate) fn prune(
         &self,
         PullRecordsSnapshot(begun, mut gone): PullRecordsSnapshot,
-        there: &BTreeSet<&str>,
+        present: &BTreeSet<&str>,
     ) -> std::io::Result<()> {
         let mut state = self.state.lock();
-        gone.retain(|id| !there.contains(id.as_str()));
-        if gone.is_empty() || state.begun != begun || state.pulls.values().any(|pull| pull.count > 0) {
+        gone.retain(|id| !present.contains(id.as_str()));
+        if gone.is_empty() || state.pulls_started != begun || state.pulls.values().any(|pull| pull.count > 0) {
             return Ok(());
         }
         state.records.retain(|id, _| !gone.contains(id));
@@ -281,7 +282,7 @@ fn allow(access: &mut ImageAccess, key: Option<&PullSecretId>) -> bool {
     }
     access
         .secrets
-        .retain(|known| known.uid != key.uid || known.uid.is_empty());
+        .retain(|recorded| recorded.uid != key.uid || recorded.uid.is_empty());
     if access.secrets.len() >= MAX_SECRETS_PER_IMAGE {
         access.secrets.remove(0);
     }
@@ -301,9 +302,10 @@ pub(crate) fn repository(name: &str) -> String {
     let path = name
         .strip_prefix(registry)
         .map_or(name, |path| path.trim_start_matches('/'));
-    match registry == "docker.io" && !path.contains('/') {
-        true => format!("{registry}/library/{path}"),
-        false => format!("{registry}/{path}"),
+    if registry == "docker.io" && !path.contains('/') {
+        format!("{registry}/library/{path}")
+    } else {
+        format!("{registry}/{path}")
     }
 }
 
@@ -333,10 +335,8 @@ mod tests {
     #[test]
     fn other_names_of_a_preloaded_image_stay_open() -> std::io::Result<()> {
         let directory = tempfile::tempdir()?;
-        let (pulled, own) = (
-            ImagePullRecords::new(directory.path(), Default::default()),
-            credentials("s1", "sesame"),
-        );
+        let pulled = ImagePullRecords::new(directory.path(), Default::default());
+        let own = credentials("s1", "sesame");
         pulled.record_intent(NAME, None)?;
         pulled.record_intent("mirror.io/app:1", None)?;
         let names = image(&["site.io/app:1", "mirror.io/app:1", NAME]);
@@ -359,7 +359,8 @@ mod tests {
     #[test]
     fn pulled_image_requires_matching_credentials() -> std::io::Result<()> {
         let directory = tempfile::tempdir()?;
-        let (own, other) = (credentials("s1", "sesame"), credentials("s2", "guess"));
+        let own = credentials("s1", "sesame");
+        let other = credentials("s2", "guess");
         let pulled = ImagePullRecords::new(directory.path(), Default::default());
         assert!(pulled.is_accessible(NAME, "sha256:old", &[]), "it came another way");
         pulled.record_intent(NAME, Some("sha256:old"))?;
@@ -386,10 +387,10 @@ mod tests {
             pulled.is_accessible(NAME, "sha256:new", &[]),
             "the registry gives it to everybody"
         );
-        let known = pulled.snapshot();
+        let records = pulled.snapshot();
         pulled.record_intent("other", None)?;
         pulled.record_outcome("other", None)?;
-        pulled.prune(known, &BTreeSet::new())?;
+        pulled.prune(records, &BTreeSet::new())?;
         assert_eq!(pulled.snapshot().1.len(), 1, "it may have come again meanwhile");
         pulled.prune(pulled.snapshot(), &["sha256:new"].into())?;
         assert_eq!(pulled.snapshot().1.len(), 1);

@@ -30,7 +30,7 @@ pub struct MountedFsStats {
     /// For example `/dev/sda1`.
     pub device: String,
     /// The mount point.
-    pub place: PathBuf,
+    pub mount_point: PathBuf,
     pub space: Space,
 }
 
@@ -43,7 +43,8 @@ impl MachineStats {
 
     pub(crate) fn read(cgroups: &CgroupManager) -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        let (stat, memory) = (text("/proc/stat"), StatTable::parse(&text("/proc/meminfo")));
+        let stat = text("/proc/stat");
+        let memory = StatTable::parse(&text("/proc/meminfo"));
         let mut usage = cgroup::read(cgroups, Path::new("/")).unwrap_or_default();
         usage.cpu = Some(cpu(&stat));
         usage.memory = Some(memory_from_meminfo(&memory, &StatTable::parse(&text("/proc/vmstat"))));
@@ -54,7 +55,9 @@ impl MachineStats {
             swap: (memory.get("SwapTotal") * 1024, memory.get("SwapFree") * 1024),
             tasks: tasks(),
             interfaces: network::interfaces("self"),
-            file_systems: file_systems(&text("/proc/self/mountinfo"), |place| Space::read(place).ok()),
+            file_systems: file_systems(&text("/proc/self/mountinfo"), |mount_point| {
+                Space::read(mount_point).ok()
+            }),
             devices: devices(&text("/proc/partitions")),
         }
     }
@@ -73,11 +76,11 @@ pub(crate) fn memory() -> (u64, u64) {
 pub(crate) fn tasks() -> (u64, u64) {
     let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let number = |path: &str| text(path).trim().parse::<u64>().unwrap_or(u64::MAX);
-    let most = number("/proc/sys/kernel/pid_max").min(number("/proc/sys/kernel/threads-max"));
+    let max_pids = number("/proc/sys/kernel/pid_max").min(number("/proc/sys/kernel/threads-max"));
     // In `0.00 0.01 0.05 1/234 5678`, the fraction is running/total.
     let load = text("/proc/loadavg");
     let now = load.split(['/', ' ']).nth(4).and_then(|text| text.parse().ok());
-    (most, now.unwrap_or(0))
+    (max_pids, now.unwrap_or(0))
 }
 
 fn cpu(stat: &str) -> CgroupCpuUsage {
@@ -94,7 +97,8 @@ fn cpu(stat: &str) -> CgroupCpuUsage {
         sum * TICK_NANOSECONDS
     };
     // Fields: user nice system idle iowait irq softirq. Guest time is included in user; steal time is not this host's.
-    let (user, system) = (time(&[0, 1]), time(&[2, 5, 6]));
+    let user = time(&[0, 1]);
+    let system = time(&[2, 5, 6]);
     CgroupCpuUsage {
         total: user + system,
         user,
@@ -135,16 +139,18 @@ fn file_systems(mountinfo: &str, space: impl Fn(&Path) -> Option<Space>) -> Vec<
         let Some((head, tail)) = line.split_once(" - ") else {
             continue;
         };
-        let (place, device) = (head.split(' ').nth(4), tail.split(' ').nth(1));
-        let (Some(place), Some(device)) = (place, device.filter(|device| device.starts_with("/dev/"))) else {
+        let mount_point = head.split(' ').nth(4);
+        let device = tail.split(' ').nth(1);
+        let (Some(mount_point), Some(device)) = (mount_point, device.filter(|device| device.starts_with("/dev/")))
+        else {
             continue;
         };
-        if found.iter().any(|known| known.device == device) {
+        if found.iter().any(|listed| listed.device == device) {
             continue;
         }
-        found.extend(space(Path::new(place)).map(|space| MountedFsStats {
+        found.extend(space(Path::new(mount_point)).map(|space| MountedFsStats {
             device: device.to_owned(),
-            place: place.into(),
+            mount_point: mount_point.into(),
             space,
         }));
     }
@@ -201,7 +207,7 @@ mod tests {
         let found = file_systems(mounts, |_| Some(Space::default()));
         let shown: Vec<_> = found
             .iter()
-            .map(|fs| (fs.device.as_str(), fs.place.display().to_string()))
+            .map(|fs| (fs.device.as_str(), fs.mount_point.display().to_string()))
             .collect();
         assert_eq!(shown, [("/dev/vda1", "/".to_owned()), ("/dev/vdb", "/data".to_owned())]);
         let names = devices("major minor  #blocks  name\n\n 254        0  1048576 vda\n");

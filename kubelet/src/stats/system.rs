@@ -38,7 +38,8 @@ pub(super) fn system_containers(
 fn own_cgroup(text: &str, version: CgroupVersion) -> Option<PathBuf> {
     let path = text.lines().find_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next()?, parts.next()?);
+        let controllers = parts.next()?;
+        let path = parts.next()?;
         let is_it = match version {
             CgroupVersion::V1 => controllers.split(',').any(|name| name == "memory"),
             CgroupVersion::V2 => controllers.is_empty(),
@@ -65,14 +66,14 @@ fn process_start_time(stat: &str, booted: Timestamp) -> Timestamp {
 /// The PID listening on the runtime's socket. Cached, because the runtime logs an error for each empty connection.
 fn runtime_process(socket: &str) -> Option<u32> {
     static CACHED_PID: Mutex<Option<u32>> = Mutex::new(None);
-    let mut known = CACHED_PID.lock();
-    if let Some(process) = known.filter(|process| Path::new(&format!("/proc/{process}")).exists()) {
+    let mut cached_pid = CACHED_PID.lock();
+    if let Some(process) = cached_pid.filter(|process| Path::new(&format!("/proc/{process}")).exists()) {
         return Some(process);
     }
     let peer = UnixStream::connect(socket).ok()?;
     let credentials = getsockopt(&peer, PeerCredentials).ok()?;
-    *known = u32::try_from(credentials.pid()).ok();
-    *known
+    *cached_pid = u32::try_from(credentials.pid()).ok();
+    *cached_pid
 }
 
 #[cfg(test)]

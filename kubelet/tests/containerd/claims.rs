@@ -10,13 +10,18 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kubelet::dra::wire::{
-    Device, DeviceHealth, DeviceIdentifier, HEALTH_VERSIONS, NodePrepareResourceResponse, NodePrepareResourcesResponse,
-    NodeResourcesRequest, NodeUnprepareResourceResponse, NodeUnprepareResourcesResponse, NodeWatchResourcesResponse,
-    VERSIONS,
-};
+use kubelet::dra::versions::{HEALTH_VERSIONS, VERSIONS};
 use kubelet::volumes::csi::drivers;
-use kubelet::volumes::csi::wire::{Empty, PluginInfo, RegistrationStatus, method};
+use kubelet_proto::dra::{
+    Claim, Device, NodePrepareResourceResponse, NodePrepareResourcesRequest, NodePrepareResourcesResponse,
+    NodeUnprepareResourceResponse, NodeUnprepareResourcesRequest, NodeUnprepareResourcesResponse,
+};
+use kubelet_proto::dra_health::{
+    DeviceHealth, DeviceIdentifier, HealthStatus, NodeWatchResourcesRequest, NodeWatchResourcesResponse,
+};
+use kubelet_proto::plugin_registration::{
+    InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse, method,
+};
 use parking_lot::Mutex;
 use serde_json::json;
 use std::convert::Infallible;
@@ -34,41 +39,41 @@ type DraCallLog = Arc<Mutex<Vec<String>>>;
 async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body> {
     let [newest, _] = VERSIONS;
     let path = request.uri().path().to_owned();
-    let note = |what: &str, asked: &NodeResourcesRequest| {
-        let names = asked.claims.iter().map(|claim| format!("{what} {}", claim.name));
+    let note = |what: &str, claims: &[Claim]| {
+        let names = claims.iter().map(|claim| format!("{what} {}", claim.name));
         calls.lock().extend(names);
     };
     if path == method::GET_INFO {
         let info = PluginInfo {
-            kind: "DRAPlugin".into(),
+            r#type: "DRAPlugin".into(),
             name: NAME.into(),
             endpoint: String::new(),
-            versions: [newest.name, HEALTH_VERSIONS[0].0].map(str::to_owned).into(),
+            supported_versions: [newest.name, HEALTH_VERSIONS[0].0].map(str::to_owned).into(),
         };
-        return unary(request, |_: Empty| Ok(info.clone())).await;
+        return unary(request, |_: InfoRequest| Ok(info.clone())).await;
     }
-    if path == method::NOTIFY {
-        let hear = |status: RegistrationStatus| {
-            calls.lock().push(format!("registered {}", status.is_registered));
-            Ok(Empty {})
+    if path == method::NOTIFY_REGISTRATION_STATUS {
+        let record_status = |status: RegistrationStatus| {
+            calls.lock().push(format!("registered {}", status.plugin_registered));
+            Ok(RegistrationStatusResponse {})
         };
-        return unary(request, hear).await;
+        return unary(request, record_status).await;
     }
     if path == HEALTH_VERSIONS[0].1 {
         // The device fails once the test says so.
         let calls = calls.clone();
-        let service = tower::service_fn(move |_: tonic::Request<Empty>| {
+        let service = tower::service_fn(move |_: tonic::Request<NodeWatchResourcesRequest>| {
             let reports = futures_util::stream::unfold(calls.clone(), |calls| async move {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
                 let device = DeviceHealth {
                     device: Some(DeviceIdentifier {
-                        pool: "node".into(),
-                        device: "one".into(),
+                        pool_name: "node".into(),
+                        device_name: "one".into(),
                     }),
                     health: if calls.lock().iter().any(|call| call == "fail") {
-                        2
+                        HealthStatus::Unhealthy.into()
                     } else {
-                        1
+                        HealthStatus::Healthy.into()
                     },
                     ..Default::default()
                 };
@@ -79,24 +84,24 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
             });
             async { Ok::<_, Status>(tonic::Response::new(reports)) }
         });
-        let codec = tonic_prost::ProstCodec::<NodeWatchResourcesResponse, Empty>::default();
+        let codec = tonic_prost::ProstCodec::<NodeWatchResourcesResponse, NodeWatchResourcesRequest>::default();
         return tonic::server::Grpc::new(codec).server_streaming(service, request).await;
     }
     if path == newest.prepare {
-        let prepare = |asked: NodeResourcesRequest| {
-            note("prepare", &asked);
+        let prepare = |message: NodePrepareResourcesRequest| {
+            note("prepare", &message.claims);
             let device = |name: &str| Device {
-                requests: vec![name.to_owned()],
-                pool: "node".into(),
-                device: name.into(),
-                named: vec![format!("example.com/toy={name}")],
+                request_names: vec![name.to_owned()],
+                pool_name: "node".into(),
+                device_name: name.into(),
+                cdi_device_ids: vec![format!("example.com/toy={name}")],
                 share_id: Some("share".into()),
             };
             let prepared = NodePrepareResourceResponse {
                 devices: vec![device("one"), device("other")],
                 error: String::new(),
             };
-            let claims = asked.claims.into_iter().map(|claim| (claim.uid, prepared.clone()));
+            let claims = message.claims.into_iter().map(|claim| (claim.uid, prepared.clone()));
             Ok(NodePrepareResourcesResponse {
                 claims: claims.collect(),
             })
@@ -104,9 +109,9 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
         return unary(request, prepare).await;
     }
     if path == newest.unprepare {
-        let unprepare = |asked: NodeResourcesRequest| {
-            note("unprepare", &asked);
-            let claims = asked
+        let unprepare = |message: NodeUnprepareResourcesRequest| {
+            note("unprepare", &message.claims);
+            let claims = message
                 .claims
                 .into_iter()
                 .map(|claim| (claim.uid, NodeUnprepareResourceResponse::default()));
@@ -191,9 +196,9 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
     calls.lock().push("fail".into());
     node.until("uid-keeps", "failure", |pod| shows(pod, "Unhealthy"))
         .await?;
-    let tell = "[ -c /dev/toy ] && echo -n $TOY > /dev/termination-log";
+    let script = "[ -c /dev/toy ] && echo -n $TOY > /dev/termination-log";
     let is_over = |pod: &Pod| matches!(phase(pod), "Succeeded" | "Failed");
-    node.apply(pod_with_claim("tells", "other", tell)?);
+    node.apply(pod_with_claim("tells", "other", script)?);
     let over = node.until("uid-tells", "end", is_over).await?;
     assert_eq!(message(&over).as_deref(), Some("other"), "{:#?}", over.status);
     node.delete("uid-tells", 1).await?;
@@ -205,7 +210,7 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
 
     // An extended resource that the scheduler has mapped to a claim.
     let resource = "deviceclass.resource.kubernetes.io/toy";
-    let container = json!({"name": "main", "command": ["sh", "-c", tell], "resources": {"limits": {resource: "1"}}});
+    let container = json!({"name": "main", "command": ["sh", "-c", script], "resources": {"limits": {resource: "1"}}});
     let mut mapped = pod("mapped", json!({"restartPolicy": "Never", "containers": [container]}))?;
     let mapping = json!({"containerName": "main", "resourceName": resource, "requestName": "other"});
     mapped.status = serde_json::from_value(
@@ -222,15 +227,15 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
     assert_eq!(message(&over).as_deref(), Some("other"), "{:#?}", over.status);
     node.delete("uid-mapped", 1).await?;
 
-    node.apply(pod_with_claim("stranger", "one", tell)?);
+    node.apply(pod_with_claim("stranger", "one", script)?);
     let refusal = "is not allowed to use ResourceClaim shared";
-    let is_told = || {
+    let is_reported = || {
         let events = node.memory.events.lock();
         events
             .iter()
             .any(|(reason, text)| reason == "FailedPrepareDynamicResources" && text.contains(refusal))
     };
-    node.eventually("refusal", is_told).await?;
+    node.eventually("refusal", is_reported).await?;
     node.delete("uid-stranger", 1).await?;
 
     // The prepared state survives a kubelet restart.

@@ -163,7 +163,7 @@ impl Node {
 pub(crate) struct Ast {
     nodes: Vec<Node>,
     /// Byte offset of each node in the source.
-    places: Vec<u32>,
+    offsets: Vec<u32>,
     heights: Vec<u16>,
     pub root: Id,
 }
@@ -180,7 +180,7 @@ impl Ast {
 
     /// The byte offset reported in errors about the node.
     pub(crate) fn offset(&self, id: Id) -> u32 {
-        self.places[id as usize]
+        self.offsets[id as usize]
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -192,7 +192,7 @@ impl Ast {
     }
 
     /// Adds a node; `None` if the tree would exceed the maximum height.
-    pub(crate) fn add(&mut self, node: Node, place: u32) -> Option<Id> {
+    pub(crate) fn add(&mut self, node: Node, position: u32) -> Option<Id> {
         let mut height = 0;
         node.for_each_child(|child| height = height.max(self.heights[child as usize]));
         if height >= MAX_HEIGHT {
@@ -200,7 +200,7 @@ impl Ast {
         }
         let id = u32::try_from(self.nodes.len()).ok()?;
         self.nodes.push(node);
-        self.places.push(place);
+        self.offsets.push(position);
         self.heights.push(height + 1);
         Some(id)
     }

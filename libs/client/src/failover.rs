@@ -148,7 +148,7 @@ enum ChannelTransport {
 /// Transport to the API servers for any tonic client. It inspects responses to trigger failover.
 #[derive(Clone, Debug)]
 pub struct Channel {
-    way: ChannelTransport,
+    transport: ChannelTransport,
     listener: Option<Arc<dyn ResponseObserver>>,
 }
 
@@ -160,14 +160,14 @@ impl Channel {
         listener: Option<Arc<dyn ResponseObserver>>,
     ) -> Self {
         Self {
-            way: ChannelTransport::Network(channel, servers, lane),
+            transport: ChannelTransport::Network(channel, servers, lane),
             listener,
         }
     }
 
     pub(crate) fn in_process(server: InProcessServer) -> Self {
         Self {
-            way: ChannelTransport::Within(server),
+            transport: ChannelTransport::Within(server),
             listener: None,
         }
     }
@@ -181,7 +181,7 @@ impl tower::Service<http::Request<Body>> for Channel {
     type Future = Pin<Box<dyn Future<Output = HttpResult> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
-        match &mut self.way {
+        match &mut self.transport {
             ChannelTransport::Network(channel, ..) => channel.poll_ready(cx),
             ChannelTransport::Within(server) => server.poll_ready(cx).map_err(|never| match never {}),
         }
@@ -189,33 +189,33 @@ impl tower::Service<http::Request<Body>> for Channel {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let listener = self.listener.clone();
-        let heard = listener.map(|listener| (listener, request.uri().path().to_owned(), Instant::now()));
-        let (answer, servers, lane) = match &mut self.way {
+        let observed = listener.map(|listener| (listener, request.uri().path().to_owned(), Instant::now()));
+        let (response, servers, lane) = match &mut self.transport {
             ChannelTransport::Network(channel, servers, lane) => (channel.call(request), servers.clone(), *lane),
             ChannelTransport::Within(server) => {
-                let answer = server.call(request);
-                return Box::pin(async move { answer.await.map_err(|never| match never {}) });
+                let response = server.call(request);
+                return Box::pin(async move { response.await.map_err(|never| match never {}) });
             }
         };
         Box::pin(async move {
-            let answer = answer.await;
+            let response = response.await;
             // A rejection carries its status in the headers.
-            let refusal = |answer: &http::Response<Body>| tonic::Status::from_header_map(answer.headers());
-            let status = answer
+            let refusal = |response: &http::Response<Body>| tonic::Status::from_header_map(response.headers());
+            let status = response
                 .as_ref()
                 .ok()
-                .map(|answer| refusal(answer).map_or(Code::Ok, |status| status.code()));
-            if let Some((listener, path, begun)) = heard {
-                listener.on_response(path.rsplit('/').next().unwrap_or_default(), status, begun.elapsed());
+                .map(|response| refusal(response).map_or(Code::Ok, |status| status.code()));
+            if let Some((listener, path, started)) = observed {
+                listener.on_response(path.rsplit('/').next().unwrap_or_default(), status, started.elapsed());
             }
             // A REST call has only an HTTP status.
-            if status == Some(Code::Ok) && answer.as_ref().is_ok_and(|answer| answer.status().is_success()) {
+            if status == Some(Code::Ok) && response.as_ref().is_ok_and(|response| response.status().is_success()) {
                 servers.activity.record_successful_call();
             }
             if status == Some(Code::Unavailable) {
                 servers.fail_over(lane);
             }
-            answer
+            response
         })
     }
 }

@@ -26,10 +26,10 @@ pub enum Action {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The API server rejected a request or was unreachable.
-    #[error("{doing}")]
+    #[error("{operation}")]
     Client {
         /// The attempted operation, with the object's name.
-        doing: String,
+        operation: String,
         #[source]
         source: client::Error,
     },
@@ -40,9 +40,9 @@ pub enum Error {
 
 impl Error {
     /// For `map_err`: adds the attempted operation as context.
-    pub fn client(doing: impl Into<String>) -> impl FnOnce(client::Error) -> Error {
-        let doing = doing.into();
-        move |source| Error::Client { doing, source }
+    pub fn client(operation: impl Into<String>) -> impl FnOnce(client::Error) -> Error {
+        let operation = operation.into();
+        move |source| Error::Client { operation, source }
     }
 
     /// Another writer changed or deleted the object first. The retry sees its work, so this needs no warning.
@@ -155,7 +155,8 @@ mod tests {
     {
         let queue = Queue::new("test", &WorkqueueMetrics::new());
         keys.iter().for_each(|key| queue.add(*key));
-        let (seen, shutdown) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let shutdown = CancellationToken::new();
         let behaviour = Mutex::new(&mut behaviour);
         run(
             "test",

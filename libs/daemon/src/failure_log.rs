@@ -29,7 +29,7 @@ pub struct FailureLog {
 #[derive(Debug)]
 struct FailureLogState {
     what: &'static str,
-    told: BTreeSet<String>,
+    logged: BTreeSet<String>,
     went_well: Option<SystemTime>,
     fails: Option<FailureStreak>,
 }
@@ -58,7 +58,7 @@ impl FailureLog {
     pub fn new(what: &'static str, remedy: &'static str) -> Self {
         let state = REGISTRY.add(Mutex::new(FailureLogState {
             what,
-            told: BTreeSet::new(),
+            logged: BTreeSet::new(),
             went_well: None,
             fails: None,
         }));
@@ -84,11 +84,11 @@ impl FailureLog {
         });
         fails.times = fails.times.saturating_add(1);
         fails.error.clone_from(&error);
-        if state.told.contains(&error) {
+        if state.logged.contains(&error) {
             return false;
         }
-        if state.told.len() < MAX_REMEMBERED_ERRORS {
-            state.told.insert(error);
+        if state.logged.len() < MAX_REMEMBERED_ERRORS {
+            state.logged.insert(error);
         }
         true
     }
@@ -103,7 +103,7 @@ impl FailureLog {
     pub(crate) fn record_success(&self) -> bool {
         let mut state = self.state.lock();
         state.went_well = Some(SystemTime::now());
-        state.told.clear();
+        state.logged.clear();
         state.fails.take().is_some()
     }
 }
@@ -114,17 +114,17 @@ pub(crate) fn task_statuses() -> BTreeMap<&'static str, TaskStatus> {
     let mut of_failing: BTreeMap<&'static str, Option<SystemTime>> = BTreeMap::new();
     for state in REGISTRY.live() {
         let state = state.lock();
-        let faring = found.entry(state.what).or_default();
-        faring.went_well = faring.went_well.max(state.went_well);
+        let status = found.entry(state.what).or_default();
+        status.went_well = status.went_well.max(state.went_well);
         if let Some(fails) = &state.fails {
-            faring.fails.push(fails.clone());
+            status.fails.push(fails.clone());
             let earliest = of_failing.entry(state.what).or_insert(state.went_well);
             *earliest = (*earliest).min(state.went_well);
         }
     }
-    for (what, faring) in &mut found {
-        faring.fails.sort_by_key(|fails| fails.since);
-        faring.went_well = of_failing.get(what).copied().unwrap_or(faring.went_well);
+    for (what, status) in &mut found {
+        status.fails.sort_by_key(|fails| fails.since);
+        status.went_well = of_failing.get(what).copied().unwrap_or(status.went_well);
     }
     found
 }
@@ -155,9 +155,9 @@ mod tests {
         second.succeeded();
         first.failed(&"no water");
         first.failed(&"no can");
-        let faring = &task_statuses()[TASK_NAME];
-        assert_eq!(faring.went_well, early);
-        let fails: Vec<_> = faring
+        let status = &task_statuses()[TASK_NAME];
+        assert_eq!(status.went_well, early);
+        let fails: Vec<_> = status
             .fails
             .iter()
             .map(|fails| (fails.times, fails.error.as_str()))

@@ -56,7 +56,7 @@ impl Hash for CohortKey {
 #[derive(Debug, Default)]
 struct Cohort {
     /// Number of pods on each node.
-    places: CountsById,
+    pods_by_node: CountsById,
     /// Selections that match these pods.
     selections: Vec<Id>,
 }
@@ -118,7 +118,7 @@ pub struct PodQueries {
     /// One query per soft spread constraint.
     pub soft_spread: Vec<CountQuery>,
     /// Selections that match the pod and are used by terms of placed pods.
-    meant: Vec<Id>,
+    selected_by: Vec<Id>,
 }
 
 impl PodQueries {
@@ -182,7 +182,7 @@ impl TopologyCounts {
 
     /// Sets or removes a namespace's labels; returns whether they changed.
     pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<BTreeMap<String, String>>) -> bool {
-        let is_news = self.namespaces.get(name).cloned().unwrap_or_default() != labels.clone().unwrap_or_default();
+        let has_changed = self.namespaces.get(name).cloned().unwrap_or_default() != labels.clone().unwrap_or_default();
         match labels {
             Some(labels) => self.namespaces.insert(name.to_owned(), labels),
             None => self.namespaces.remove(name),
@@ -192,8 +192,8 @@ impl TopologyCounts {
             .iter()
             .filter(|(_, selection, _)| selection.has_namespace_selector());
         let selections: Vec<Id> = selections.map(|(id, ..)| id).collect();
-        if !is_news || selections.is_empty() {
-            return is_news;
+        if !has_changed || selections.is_empty() {
+            return has_changed;
         }
         let cohorts = self.cohorts.iter().filter(|(_, like, _)| like.0.key.namespace == name);
         let cohorts: Vec<Id> = cohorts.map(|(id, ..)| id).collect();
@@ -228,7 +228,7 @@ impl TopologyCounts {
             return;
         };
         self.adjust_count(cohort, slot, -1);
-        if self.cohorts[cohort].places.is_empty() {
+        if self.cohorts[cohort].pods_by_node.is_empty() {
             self.remove_cohort(cohort);
         }
         if let Some(affinity) = &pod.affinity
@@ -240,7 +240,7 @@ impl TopologyCounts {
 
     fn adjust_count(&mut self, cohort: Id, slot: Id, by: i64) {
         let cohort = &mut self.cohorts[cohort];
-        add(&mut cohort.places, slot, by);
+        add(&mut cohort.pods_by_node, slot, by);
         for selection in &cohort.selections {
             for question in &self.selections[*selection].questions {
                 if let Some(domain) = self.extents[question.extent]
@@ -392,8 +392,9 @@ impl TopologyCounts {
     }
 
     fn count(&mut self, question: CountQuery, cohort: Id, sign: i64) {
-        let (extent, topology) = (&self.extents[question.extent], &self.topologies[question.topology]);
-        for (slot, pods) in &self.cohorts[cohort].places {
+        let extent = &self.extents[question.extent];
+        let topology = &self.topologies[question.topology];
+        for (slot, pods) in &self.cohorts[cohort].pods_by_node {
             if let Some(domain) = extent.includes(*slot).then(|| topology.domain(*slot)).flatten() {
                 self.tallies[question.tally].0.add(domain, sign * pods);
             }
@@ -461,38 +462,40 @@ impl TopologyCounts {
     /// Registers the counts that the pod's constraints need.
     pub(crate) fn register_queries(&mut self, pod: &Arc<PodInfo>) -> PodQueries {
         self.now += 1;
-        let mut asked = PodQueries::default();
+        let mut queries = PodQueries::default();
         if let Some(affinity) = &pod.affinity {
-            if let Some(company) = &affinity.company {
-                let company = self.selection(company);
+            if let Some(required) = &affinity.required_selection {
+                let required = self.selection(required);
                 let terms = affinity.required.iter();
-                asked.required = terms.map(|term| self.term_query(company, &term.topology_key)).collect();
+                queries.required = terms
+                    .map(|term| self.term_query(required, &term.topology_key))
+                    .collect();
             }
             let mut one = |term: &affinity::AffinityTerm| {
                 let selection = self.selection(&term.pods);
                 self.term_query(selection, &term.topology_key)
             };
-            asked.forbidden = affinity.forbidden.iter().map(&mut one).collect();
-            asked.preferred = affinity
+            queries.forbidden = affinity.forbidden.iter().map(&mut one).collect();
+            queries.preferred = affinity
                 .preferred
                 .iter()
                 .map(|(term, weight)| (one(term), *weight))
                 .collect();
         }
         if let Some(spread) = pod.spread() {
-            asked.hard_spread = self.spread_queries(&spread.hard, true, false);
-            asked.soft_spread = self.spread_queries(&spread.soft, spread.is_strict, true);
+            queries.hard_spread = self.spread_queries(&spread.hard, true, false);
+            queries.soft_spread = self.spread_queries(&spread.soft, spread.is_strict, true);
         }
-        let known = self.cohorts.find(&CohortKey(pod.clone()));
-        let selections = known.map_or_else(
+        let existing = self.cohorts.find(&CohortKey(pod.clone()));
+        let selections = existing.map_or_else(
             || self.selections_of(pod),
             |cohort| self.cohorts[cohort].selections.clone(),
         );
-        asked.meant = selections;
-        asked
-            .meant
+        queries.selected_by = selections;
+        queries
+            .selected_by
             .retain(|selection| !self.selections[*selection].terms.is_empty());
-        asked
+        queries
     }
 
     fn term_query(&mut self, pods: Id, topology_key: &str) -> CountQuery {
@@ -539,7 +542,10 @@ impl TopologyCounts {
         if self.new <= at_most {
             return;
         }
-        let idle = self.tallies.iter().filter(|(_, _, (_, asked))| *asked < self.swept);
+        let idle = self
+            .tallies
+            .iter()
+            .filter(|(_, _, (_, last_used))| *last_used < self.swept);
         let idle: Vec<Id> = idle.map(|(id, ..)| id).collect();
         for id in idle {
             if let Some(((selection, _), _)) = self.tallies.remove(id) {
@@ -551,7 +557,7 @@ impl TopologyCounts {
         let idle = self
             .selections
             .iter()
-            .filter(|(_, _, known)| known.questions.is_empty() && known.terms.is_empty());
+            .filter(|(_, _, entry)| entry.questions.is_empty() && entry.terms.is_empty());
         let idle: Ids = idle.map(|(id, ..)| id).collect();
         for id in &idle {
             self.selections.remove(*id);
@@ -580,7 +586,7 @@ impl TopologyCounts {
         let by_terms = self
             .selections
             .iter()
-            .flat_map(|(_, _, known)| known.terms.iter().map(|terms| terms.topology));
+            .flat_map(|(_, _, entry)| entry.terms.iter().map(|terms| terms.topology));
         let topologies: Ids = by_extents.chain(by_terms).collect();
         let idle: Vec<Id> = self
             .topologies
@@ -607,29 +613,29 @@ impl TopologyCounts {
     }
 
     /// Required anti-affinity terms of placed pods that match this pod.
-    pub(crate) fn forbidding<'a>(&'a self, asked: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
-        self.terms(asked)
+    pub(crate) fn forbidding<'a>(&'a self, queries: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
+        self.terms(queries)
             .map(|terms| self.rated(terms, &terms.forbidding))
             .filter(|rated| !rated.by_domain.is_empty())
     }
 
     /// Required affinity terms of placed pods that match this pod.
-    pub(crate) fn requiring<'a>(&'a self, asked: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
-        self.terms(asked)
+    pub(crate) fn requiring<'a>(&'a self, queries: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
+        self.terms(queries)
             .map(|terms| self.rated(terms, &terms.requiring))
             .filter(|rated| !rated.by_domain.is_empty())
     }
 
     /// Preferred affinity and anti-affinity terms of placed pods that match this pod.
-    pub(crate) fn preferring<'a>(&'a self, asked: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
-        self.terms(asked)
+    pub(crate) fn preferring<'a>(&'a self, queries: &'a PodQueries) -> impl Iterator<Item = DomainWeights<'a>> {
+        self.terms(queries)
             .map(|terms| self.rated(terms, &terms.preferring))
             .filter(|rated| !rated.by_domain.is_empty())
     }
 
-    fn terms<'a>(&'a self, asked: &'a PodQueries) -> impl Iterator<Item = &'a PlacedTerms> {
-        asked
-            .meant
+    fn terms<'a>(&'a self, queries: &'a PodQueries) -> impl Iterator<Item = &'a PlacedTerms> {
+        queries
+            .selected_by
             .iter()
             .flat_map(|selection| &self.selections[*selection].terms)
     }
@@ -666,9 +672,10 @@ impl DomainCounts<'_> {
     /// The minimum pod count of any domain; 0 if there are fewer than `min_domains` domains.
     pub(crate) fn min_count(&self, min_domains: i64) -> i64 {
         let domains = self.extent.domains();
-        match (domains as i64) < min_domains {
-            true => 0,
-            false => self.tally.min_count(domains),
+        if (domains as i64) < min_domains {
+            0
+        } else {
+            self.tally.min_count(domains)
         }
     }
 }

@@ -28,17 +28,17 @@ pub struct ExtenderClient {
 struct Extender {
     settings: ExtenderConfig,
     caller: ExtenderTransport,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl Extender {
     async fn call(&self, verb: &str, question: &Value) -> Result<Value, String> {
-        let answer = self.caller.call(verb, question).await;
-        match &answer {
-            Ok(_) => self.trouble.succeeded(),
-            Err(error) => self.trouble.failed(error),
+        let response = self.caller.call(verb, question).await;
+        match &response {
+            Ok(_) => self.failure_log.succeeded(),
+            Err(error) => self.failure_log.failed(error),
         }
-        answer
+        response
     }
 
     fn format_error(&self, why: &str) -> String {
@@ -66,7 +66,7 @@ impl ExtenderClient {
             Ok(Extender {
                 settings: settings.clone(),
                 caller: ExtenderTransport::new(settings)?,
-                trouble: FailureLog::new(
+                failure_log: FailureLog::new(
                     "call an extender",
                     "check that it is running and that its urlPrefix is correct",
                 ),
@@ -99,9 +99,10 @@ impl ExtenderClient {
     async fn fetch_pod(&self, pod: &PodInfo) -> Result<Value, String> {
         let found = self.client.api::<Pod>().get(&pod.key.namespace, &pod.key.name).await;
         let found = found.map_err(|error| format!("read {} for extenders: {error}", pod.key))?;
-        match found.uid() == pod.uid() {
-            true => Ok(found.to_value()),
-            false => Err(format!("read {} for extenders: the pod was replaced", pod.key)),
+        if found.uid() == pod.uid() {
+            Ok(found.to_value())
+        } else {
+            Err(format!("read {} for extenders: the pod was replaced", pod.key))
         }
     }
 
@@ -118,18 +119,18 @@ impl ExtenderClient {
                 continue;
             };
             let question = messages::extender_args(whole, &nodes, settings.knows_cluster);
-            let answer = extender.call(verb, &question).await.and_then(|answer| {
-                let (left, refusals) = messages::parse_filter_result(&answer, settings.knows_cluster)
+            let response = extender.call(verb, &question).await.and_then(|response| {
+                let (left, refusals) = messages::parse_filter_result(&response, settings.knows_cluster)
                     .map_err(|why| extender.format_error(&why))?;
                 let find = |name: String| {
-                    let known = nodes.iter().find(|node| node.name() == name).cloned();
-                    known.ok_or_else(|| {
+                    let existing = nodes.iter().find(|node| node.name() == name).cloned();
+                    existing.ok_or_else(|| {
                         extender.format_error(&format!("response names node {name:?}, which was not in the request"))
                     })
                 };
                 Ok((left.into_iter().map(find).collect::<Result<Vec<_>, _>>()?, refusals))
             });
-            if let Some((left, refusals)) = extender.ignore_if_optional(answer)? {
+            if let Some((left, refusals)) = extender.ignore_if_optional(response)? {
                 nodes = left;
                 advice.refusals.extend(refusals);
             }
@@ -147,7 +148,7 @@ impl ExtenderClient {
             let rated = extender
                 .call(verb, &question)
                 .await
-                .and_then(|answer| messages::parse_priorities(&answer));
+                .and_then(|response| messages::parse_priorities(&response));
             // Prioritize errors do not block scheduling.
             for (node, score) in rated.into_iter().flatten() {
                 let added = score
@@ -183,15 +184,16 @@ impl ExtenderClient {
             let Some(verb) = extender.settings.preempt.as_ref().filter(|_| !candidates.is_empty()) else {
                 continue;
             };
-            let question = match extender.settings.knows_cluster {
-                true => messages::preemption_args(whole, &candidates, None),
-                false => messages::preemption_args(whole, &candidates, Some(&self.read_victims(&candidates).await)),
+            let question = if extender.settings.knows_cluster {
+                messages::preemption_args(whole, &candidates, None)
+            } else {
+                messages::preemption_args(whole, &candidates, Some(&self.read_victims(&candidates).await))
             };
-            let answer = extender.call(verb, &question).await;
-            let answer = answer.and_then(|it| {
+            let response = extender.call(verb, &question).await;
+            let response = response.and_then(|it| {
                 messages::parse_preemption_result(&it, &pods).map_err(|why| extender.format_error(&why))
             });
-            let Some(mut left) = extender.ignore_if_optional(answer)? else {
+            let Some(mut left) = extender.ignore_if_optional(response)? else {
                 continue;
             };
             let nobody_goes = |candidate: &PreemptionCandidate| candidate.preemption.victims.is_empty();
@@ -209,23 +211,23 @@ impl ExtenderClient {
 
     /// Fetches the victims, by UID. Deleted pods are skipped.
     async fn read_victims(&self, candidates: &[PreemptionCandidate]) -> HashMap<String, Value> {
-        let mut known = HashMap::new();
+        let mut by_uid = HashMap::new();
         for victim in candidates.iter().flat_map(|candidate| &candidate.preemption.victims) {
             if let Ok(whole) = self.fetch_pod(victim).await {
-                known.insert(victim.uid().to_owned(), whole);
+                by_uid.insert(victim.uid().to_owned(), whole);
             }
         }
-        known
+        by_uid
     }
 
     /// Binds through an extender; `None` if the scheduler must bind the pod itself.
     pub(crate) async fn bind(&self, pod: &PodInfo, node: &str) -> Option<Result<(), String>> {
         let extender = self.extenders.iter().find(|it| it.settings.binds(pod))?;
         let verb = extender.settings.bind.as_ref()?;
-        let answer = extender.call(verb, &messages::binding_args(pod, node)).await;
-        let answer =
-            answer.and_then(|answer| messages::check_error(&answer).map_err(|why| extender.format_error(&why)));
-        extender.ignore_if_optional(answer).transpose()
+        let response = extender.call(verb, &messages::binding_args(pod, node)).await;
+        let response =
+            response.and_then(|response| messages::check_error(&response).map_err(|why| extender.format_error(&why)));
+        extender.ignore_if_optional(response).transpose()
     }
 
     pub(crate) fn binds(&self, pod: &PodInfo) -> bool {

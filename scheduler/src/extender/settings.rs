@@ -109,9 +109,10 @@ impl ExtenderConfig {
 /// # Errors
 ///
 /// The key path from `extenders`, and the problem.
-pub fn validate_extenders(told: &[ExtenderEntry]) -> Result<(Vec<ExtenderConfig>, Vec<String>), String> {
-    let (mut all, mut only_theirs) = (Vec::<ExtenderConfig>::new(), Vec::new());
-    for (at, one) in told.iter().enumerate() {
+pub fn validate_extenders(entries: &[ExtenderEntry]) -> Result<(Vec<ExtenderConfig>, Vec<String>), String> {
+    let mut all = Vec::<ExtenderConfig>::new();
+    let mut only_theirs = Vec::new();
+    for (at, one) in entries.iter().enumerate() {
         let wrong = |what: &str| format!("extenders[{at}].{what}");
         let settings = one.settings().map_err(|what| wrong(&what))?;
         if settings.bind.is_some() && all.iter().any(|other| other.bind.is_some()) {
@@ -125,8 +126,8 @@ pub fn validate_extenders(told: &[ExtenderEntry]) -> Result<(Vec<ExtenderConfig>
                     "managedResources[{at}].name: expected an extended resource such as example.com/gpu, found {name:?}"
                 )));
             }
-            let known = all.iter().flat_map(|other| &other.resources);
-            if known.chain(&settings.resources[..at]).any(|other| other == name) {
+            let declared = all.iter().flat_map(|other| &other.resources);
+            if declared.chain(&settings.resources[..at]).any(|other| other == name) {
                 return Err(wrong(&format!("managedResources[{at}].name: {name} is there twice")));
             }
             if resource.ignored_by_scheduler {
@@ -169,7 +170,7 @@ impl ExtenderEntry {
             tls,
             timeout: match self.http_timeout {
                 Duration::ZERO => DEFAULT_HTTP_TIMEOUT,
-                told => told,
+                entries => entries,
             },
             knows_cluster: self.node_cache_capable,
             resources: self.managed_resources.iter().map(|it| it.name.clone()).collect(),
@@ -231,10 +232,8 @@ mod tests {
         let one = json!({"urlPrefix": "https://a/b/", "filterVerb": "filter", "enableHTTPS": true, "httpTimeout": "100ms", "managedResources": gpu});
         let (all, only_theirs) = read(json!([one, {"urlPrefix": "http://b", "bindVerb": "bind"}])).unwrap();
         assert_eq!(only_theirs, ["example.com/gpu"]);
-        let (plain, special) = (
-            pod("p").cpu("1").info(),
-            pod("p").request("example.com/gpu", "1").info(),
-        );
+        let plain = pod("p").cpu("1").info();
+        let special = pod("p").request("example.com/gpu", "1").info();
         assert_eq!(
             all.iter().map(|it| it.is_interested(&plain)).collect::<Vec<_>>(),
             [false, true]

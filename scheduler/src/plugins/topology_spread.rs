@@ -27,11 +27,15 @@ impl Filter for TopologySpread {
 
     fn prepare<'a>(&self, cycle: CycleContext<'a>) -> Option<Box<dyn NodeCheck + 'a>> {
         let hard = &cycle.pod.spread()?.hard;
-        let limits = hard.iter().zip(&cycle.asked.hard_spread).map(|(constraint, question)| {
-            let pods = cycle.cluster.counts().lookup(*question);
-            let most = constraint.max_skew + pods.min_count(constraint.min_domains) - i64::from(constraint.has_self);
-            (pods, most)
-        });
+        let limits = hard
+            .iter()
+            .zip(&cycle.queries.hard_spread)
+            .map(|(constraint, question)| {
+                let pods = cycle.cluster.counts().lookup(*question);
+                let max_pods =
+                    constraint.max_skew + pods.min_count(constraint.min_domains) - i64::from(constraint.has_self);
+                (pods, max_pods)
+            });
         let limits: Vec<_> = limits.collect();
         (!limits.is_empty()).then(|| Box::new(TopologySpreadCheck { limits }) as Box<dyn NodeCheck>)
     }
@@ -74,12 +78,12 @@ impl Filter for TopologySpread {
 
 impl NodeCheck for TopologySpreadCheck<'_> {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
-        for (pods, most) in &self.limits {
+        for (pods, max_pods) in &self.limits {
             let Some(domain) = pods.domain(node.slot) else {
                 let what = "node(s) didn't match pod topology spread constraints (missing required label)";
                 return FilterVerdict::Unresolvable(what.into());
             };
-            if pods.pods(domain) > *most {
+            if pods.pods(domain) > *max_pods {
                 return FilterVerdict::Unschedulable("node(s) didn't match pod topology spread constraints".into());
             }
         }
@@ -97,7 +101,7 @@ fn distinct(domains: impl Iterator<Item = Option<Id>>) -> usize {
         }
         seen[at] = true;
     }
-    seen.iter().filter(|is_there| **is_there).count()
+    seen.iter().filter(|is_seen| **is_seen).count()
 }
 
 struct TopologySpreadScore<'a> {
@@ -118,7 +122,7 @@ impl Scorer for TopologySpread {
     fn prepare<'a>(&self, cycle: CycleContext<'a>, feasible: &[&'a NodeInfo]) -> Option<Box<dyn NodeScore + 'a>> {
         let spread = cycle.pod.spread().filter(|spread| !spread.soft.is_empty())?;
         let answers: Vec<_> = cycle
-            .asked
+            .queries
             .soft_spread
             .iter()
             .map(|it| cycle.cluster.counts().lookup(*it))
@@ -264,11 +268,11 @@ mod tests {
             spread(pod("p"), "ScheduleAnyway", None).info(),
             pod("p").owner("rs").info(),
         ] {
-            let asked = cluster.register_queries(&wanted);
+            let queries = cluster.register_queries(&wanted);
             let cycle = CycleContext {
                 pod: &wanted,
                 cluster: &cluster,
-                asked: &asked,
+                queries: &queries,
             };
             let nodes: Vec<&NodeInfo> = cluster.nodes().iter().collect();
             let scorer = Scorer::prepare(&TopologySpread, cycle, &nodes).unwrap();

@@ -170,7 +170,7 @@ fn failed_binding_frees_capacity_and_is_retried() {
         SchedulerInput::Bound {
             key,
             uid: pod("a").info().uid().to_owned(),
-            outcome: Err(BindError::Moot),
+            outcome: Err(BindError::Obsolete),
         },
         later,
     );
@@ -253,8 +253,8 @@ fn pod_is_not_attempted_before_its_claims_are_created() {
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(waiting.clone())), now);
     assert!(scheduler.schedule_one(now).is_none());
     assert_eq!(scheduler.depth().gated, 1, "no failure is told, and no back-off begins");
-    let told = scheduler.explain(&waiting.key, now).unwrap();
-    assert!(told.contains("resource claim gpu"), "{told}");
+    let explanation = scheduler.explain(&waiting.key, now).unwrap();
+    assert!(explanation.contains("resource claim gpu"), "{explanation}");
 }
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -296,7 +296,7 @@ fn pod_recreated_during_binding_is_scheduled() {
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(old.clone())), now);
     assert_eq!(placements(&mut scheduler, now), ["db-0 on n"]);
     scheduler.handle_input(updated(old.clone(), new.clone()), now);
-    scheduler.handle_input(bound(&old, Err(BindError::Moot)), now);
+    scheduler.handle_input(bound(&old, Err(BindError::Obsolete)), now);
     assert_eq!(placements(&mut scheduler, now), ["db-0 on n"]);
     scheduler.handle_input(bound(&old, Err(BindError::Failed)), now);
     scheduler.handle_input(bound(&new, Ok(())), now);
@@ -369,7 +369,7 @@ fn namespace_label_change_makes_pods_schedulable() {
     scheduler.handle_input(SchedulerInput::Node(Event::Added(node("n").build())), now);
     let other = pod("other").namespace("team").label("app", "db").on("n");
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(other.info())), now);
-    let hermit = pod("hermit").away_from("db", "kubernetes.io/hostname").spec(|spec| {
+    let exclusive = pod("hermit").away_from("db", "kubernetes.io/hostname").spec(|spec| {
         let affinity = spec
             .affinity
             .as_mut()
@@ -381,7 +381,7 @@ fn namespace_label_change_makes_pods_schedulable() {
             ..LabelSelector::default()
         });
     });
-    scheduler.handle_input(SchedulerInput::Pod(Event::Added(hermit.info())), now);
+    scheduler.handle_input(SchedulerInput::Pod(Event::Added(exclusive.info())), now);
     assert_eq!(placements(&mut scheduler, now), [""; 0]);
     let (old, new) = (team("front"), team("back"));
     scheduler.handle_input(SchedulerInput::Namespace(Event::Updated { old, new }), now);
@@ -613,7 +613,7 @@ fn apparently_bound_pod_keeps_its_capacity() {
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(first.clone())), now);
     assert_eq!(placements(&mut scheduler, now), ["first on n"]);
     scheduler.handle_input(add("second", "1"), now);
-    scheduler.handle_input(bound(&first, Err(BindError::Moot)), now);
+    scheduler.handle_input(bound(&first, Err(BindError::Obsolete)), now);
     assert_eq!(placements(&mut scheduler, now), [""; 0]);
     let leaving = pod("first").cpu("1").terminating().info();
     scheduler.handle_input(updated(first, leaving), now);
@@ -674,10 +674,10 @@ fn binding_lost_by_store_restore_is_repeated() {
     );
 }
 
-fn with_extender(told: serde_json::Value) -> (Scheduler, Instant) {
+fn with_extender(entries: serde_json::Value) -> (Scheduler, Instant) {
     let (scheduler, now) = scheduler();
-    let told: Vec<crate::extender::ExtenderEntry> = serde_json::from_value(serde_json::json!([told])).unwrap();
-    let (extenders, _) = crate::extender::validate_extenders(&told).unwrap();
+    let entries: Vec<crate::extender::ExtenderEntry> = serde_json::from_value(serde_json::json!([entries])).unwrap();
+    let (extenders, _) = crate::extender::validate_extenders(&entries).unwrap();
     (scheduler.with_extenders(extenders), now)
 }
 
@@ -704,8 +704,9 @@ fn left(nodes: &[(&str, i64)]) -> Result<ExtenderResponse, String> {
 #[test]
 fn extenders_do_not_block_other_pods() {
     let gpu = "example.com/gpu";
-    let told = serde_json::json!({"urlPrefix": "http://gpu", "filterVerb": "f", "managedResources": [{"name": gpu}]});
-    let (mut scheduler, now) = with_extender(told);
+    let entries =
+        serde_json::json!({"urlPrefix": "http://gpu", "filterVerb": "f", "managedResources": [{"name": gpu}]});
+    let (mut scheduler, now) = with_extender(entries);
     for name in ["a", "b", "c"] {
         let node = node(name).cpu("1").allocatable(gpu, "8").build();
         scheduler.handle_input(SchedulerInput::Node(Event::Added(node)), now);
@@ -714,8 +715,8 @@ fn extenders_do_not_block_other_pods() {
     for pod in [special("first"), special("second"), pod("plain").info()] {
         scheduler.handle_input(SchedulerInput::Pod(Event::Added(pod)), now);
     }
-    let (name, asked, number) = question(&mut scheduler, now);
-    assert!(matches!(asked, ExtenderRequest::Nodes(nodes) if nodes.len() == 3) && name == "first");
+    let (name, request, number) = question(&mut scheduler, now);
+    assert!(matches!(request, ExtenderRequest::Nodes(nodes) if nodes.len() == 3) && name == "first");
     assert_eq!(placements(&mut scheduler, now).len(), 1, "the plain one does not wait");
     scheduler.handle_input(
         SchedulerInput::Answered {
@@ -725,14 +726,26 @@ fn extenders_do_not_block_other_pods() {
         now,
     );
     assert!(scheduler.schedule_one(now).is_none(), "that was another question");
-    let answer = left(&[("a", 0), ("b", 1000)]);
-    scheduler.handle_input(SchedulerInput::Answered { number, answer }, now);
+    let response = left(&[("a", 0), ("b", 1000)]);
+    scheduler.handle_input(
+        SchedulerInput::Answered {
+            number,
+            answer: response,
+        },
+        now,
+    );
     assert!(matches!(scheduler.schedule_one(now), Some(SchedulingDecision::Bind { node, .. }) if node == "b"));
 
-    let (name, asked, number) = question(&mut scheduler, now);
-    assert!(matches!(asked, ExtenderRequest::Nodes(nodes) if nodes.len() == 2) && name == "second");
-    let answer = left(&[]);
-    scheduler.handle_input(SchedulerInput::Answered { number, answer }, now);
+    let (name, request, number) = question(&mut scheduler, now);
+    assert!(matches!(request, ExtenderRequest::Nodes(nodes) if nodes.len() == 2) && name == "second");
+    let response = left(&[]);
+    scheduler.handle_input(
+        SchedulerInput::Answered {
+            number,
+            answer: response,
+        },
+        now,
+    );
     let Some(SchedulingDecision::Explain { why, .. }) = scheduler.schedule_one(now) else {
         panic!("it has a node");
     };
@@ -744,8 +757,14 @@ fn extenders_do_not_block_other_pods() {
     // Any event may change the extender's response.
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(pod("other").on("a").info())), now);
     let (_, _, number) = question(&mut scheduler, now + SECOND);
-    let answer = Err("extender http://gpu/f: no answer".to_owned());
-    scheduler.handle_input(SchedulerInput::Answered { number, answer }, now + SECOND);
+    let response = Err("extender http://gpu/f: no answer".to_owned());
+    scheduler.handle_input(
+        SchedulerInput::Answered {
+            number,
+            answer: response,
+        },
+        now + SECOND,
+    );
     let Some(SchedulingDecision::Explain { why, .. }) = scheduler.schedule_one(now + SECOND) else {
         panic!("it has a node");
     };
@@ -781,8 +800,14 @@ fn extenders_choose_preemption_victims() {
     };
     assert_eq!(candidates.len(), 2);
     candidates.retain(|(candidate, _)| candidate.preemption.node == "b");
-    let answer = candidates.into_iter().map(|(candidate, _)| candidate).collect();
-    let answer = Ok(ExtenderResponse::Victims(answer));
-    scheduler.handle_input(SchedulerInput::Answered { number, answer }, now);
+    let response = candidates.into_iter().map(|(candidate, _)| candidate).collect();
+    let response = Ok(ExtenderResponse::Victims(response));
+    scheduler.handle_input(
+        SchedulerInput::Answered {
+            number,
+            answer: response,
+        },
+        now,
+    );
     assert_eq!(preempted(&mut scheduler, now), Some(("b".into(), vec!["old-b".into()])));
 }

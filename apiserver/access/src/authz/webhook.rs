@@ -44,9 +44,9 @@ pub(crate) struct WebhookAuthorizer {
     config: AuthzWebhookConfig,
     answers: Mutex<HashMap<[u8; 32], (Instant, AuthorizationDecision)>>,
     /// Rate-limits logging of call failures.
-    told: FailureLatch,
+    call_failures: FailureLatch,
     /// Rate-limits logging of match condition errors.
-    odd: FailureLatch,
+    condition_failures: FailureLatch,
 }
 
 impl WebhookAuthorizer {
@@ -55,8 +55,8 @@ impl WebhookAuthorizer {
             remote,
             config,
             answers: Mutex::default(),
-            told: FailureLatch::default(),
-            odd: FailureLatch::default(),
+            call_failures: FailureLatch::default(),
+            condition_failures: FailureLatch::default(),
         }
     }
 
@@ -67,7 +67,7 @@ impl WebhookAuthorizer {
             Ok(false) => return AuthorizationDecision::NoOpinion(String::new()),
             Err(why) => {
                 // Only some requests fail, so log once per configuration.
-                if self.odd.record_failure() {
+                if self.condition_failures.record_failure() {
                     tracing::warn!(
                         authorizer = self.config.name,
                         why,
@@ -88,7 +88,7 @@ impl WebhookAuthorizer {
         let decision = match self.call_webhook(&spec).await {
             Ok(decision) => decision,
             Err(why) => {
-                if self.told.record_failure() {
+                if self.call_failures.record_failure() {
                     tracing::warn!(
                         authorizer = self.config.name,
                         why,
@@ -98,7 +98,7 @@ impl WebhookAuthorizer {
                 return self.failed(why);
             }
         };
-        if self.told.record_success() {
+        if self.call_failures.record_success() {
             tracing::info!(
                 authorizer = self.config.name,
                 "the authorization webhook is responding again"
@@ -153,19 +153,19 @@ impl WebhookAuthorizer {
         let review = json!({"apiVersion": api_version, "kind": "SubjectAccessReview", "metadata": {}, "spec": spec, "status": {"allowed": false}});
         let body = bytes::Bytes::from(review.to_string());
         let mut attempt = 0;
-        let answer = loop {
+        let response = loop {
             attempt += 1;
             let limits = CallLimits::within(self.config.timeout);
             match self.remote.post(HeaderMap::new(), body.clone(), limits).await {
-                Ok(answer) => break answer,
+                Ok(response) => break response,
                 Err(error) if error.is_temporary() && attempt < ATTEMPTS => {
                     tokio::time::sleep(RETRY_DELAY * attempt).await
                 }
                 Err(error) => return Err(error.to_string()),
             }
         };
-        let answer: Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
-        read(&answer["status"])
+        let response: Value = serde_json::from_slice(&response).map_err(|error| error.to_string())?;
+        read(&response["status"])
     }
 }
 

@@ -40,14 +40,14 @@ type DocumentKey = (OpenApiDialect, String, DocumentEncoding);
 /// A document and the kinds that it was built from.
 struct CachedDocument {
     document: OpenApiDocument,
-    of: Vec<Arc<ServedResource>>,
+    kinds: Vec<Arc<ServedResource>>,
 }
 
 #[derive(Default)]
 pub struct OpenApiCache {
     kept: Mutex<HashMap<DocumentKey, CachedDocument>>,
     /// Held while building, so that concurrent callers wait instead of building too.
-    making: Mutex<()>,
+    build_lock: Mutex<()>,
 }
 
 impl OpenApiCache {
@@ -125,17 +125,17 @@ impl OpenApiCache {
 
     fn cached(&self, key: &DocumentKey, of: &[Arc<ServedResource>]) -> Option<OpenApiDocument> {
         let kept = self.kept.lock();
-        let made = kept.get(key)?;
-        let same = made.of.len() == of.len() && made.of.iter().zip(of).all(|(a, b)| Arc::ptr_eq(a, b));
-        same.then(|| made.document.clone())
+        let cached = kept.get(key)?;
+        let same = cached.kinds.len() == of.len() && cached.kinds.iter().zip(of).all(|(a, b)| Arc::ptr_eq(a, b));
+        same.then(|| cached.document.clone())
     }
 
     fn insert(&self, key: DocumentKey, of: &[Arc<ServedResource>], document: &OpenApiDocument) {
-        let made = CachedDocument {
+        let cached = CachedDocument {
             document: document.clone(),
-            of: of.to_vec(),
+            kinds: of.to_vec(),
         };
-        self.kept.lock().insert(key, made);
+        self.kept.lock().insert(key, cached);
     }
 
     fn get(
@@ -148,7 +148,7 @@ impl OpenApiCache {
         if let Some(document) = self.cached(&key, of) {
             return Ok(document);
         }
-        let _making = self.making.lock();
+        let _making = self.build_lock.lock();
         if let Some(document) = self.cached(&key, of) {
             return Ok(document);
         }

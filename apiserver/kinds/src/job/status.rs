@@ -48,7 +48,8 @@ fn holds(job: &Value, condition: &str) -> bool {
 
 pub(crate) fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let change = StatusChange { new: root.value, old };
-    let (spec, status) = (root.get("spec"), root.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
     for name in ["active", "succeeded", "failed", "ready", "terminating"] {
         status.get(name).non_negative(errors);
     }
@@ -82,9 +83,11 @@ fn uncounted(pods: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let place = status.get("conditions").to_string();
-    let (complete, failed) = (change.is("Complete"), change.is("Failed"));
-    let (met, target) = (change.is("SuccessCriteriaMet"), change.is("FailureTarget"));
+    let field_path = status.get("conditions").to_string();
+    let complete = change.is("Complete");
+    let failed = change.is("Failed");
+    let criteria_met = change.is("SuccessCriteriaMet");
+    let target = change.is("FailureTarget");
     let completed = change.became("Complete");
     let faults = [
         (
@@ -100,19 +103,19 @@ fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldC
             "cannot set Failed=True condition without the FailureTarget=true condition",
         ),
         (
-            complete && !met && (completed || change.became("SuccessCriteriaMet")),
+            complete && !criteria_met && (completed || change.became("SuccessCriteriaMet")),
             "cannot set Complete=True condition without the SuccessCriteriaMet=true condition",
         ),
         (
-            met && failed,
+            criteria_met && failed,
             "cannot set SuccessCriteriaMet=True and Failed=true conditions",
         ),
         (
-            met && target,
+            criteria_met && target,
             "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions",
         ),
         (
-            spec.get("successPolicy").exists() && !met && complete,
+            spec.get("successPolicy").exists() && !criteria_met && complete,
             "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True",
         ),
         (
@@ -128,18 +131,18 @@ fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldC
             "cannot disable the terminal FailureTarget=True condition",
         ),
         (
-            change.was("SuccessCriteriaMet") && !met,
+            change.was("SuccessCriteriaMet") && !criteria_met,
             "cannot disable the SuccessCriteriaMet=True condition",
         ),
         (
-            change.was("Complete") && !change.was("SuccessCriteriaMet") && met,
+            change.was("Complete") && !change.was("SuccessCriteriaMet") && criteria_met,
             "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions",
         ),
     ];
     for (_, detail) in faults.iter().filter(|(broken, _)| *broken) {
         errors.push(FieldError {
             kind: FieldErrorKind::Invalid,
-            field: place.clone(),
+            field: field_path.clone(),
             bad_value: None,
             detail: (*detail).to_owned(),
         });
@@ -147,7 +150,8 @@ fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldC
 }
 
 fn times(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (start, end) = (status.get("startTime"), status.get("completionTime"));
+    let start = status.get("startTime");
+    let end = status.get("completionTime");
     let complete = change.is("Complete");
     if change.became("Complete") || change.changed("completionTime") {
         if end.exists() && !complete {
@@ -178,7 +182,9 @@ fn validate_finished(change: &StatusChange<'_>, status: &FieldCursor<'_>, errors
     if !change.finished() {
         return;
     }
-    let (active, start, terminating) = (status.get("active"), status.get("startTime"), status.get("terminating"));
+    let active = status.get("active");
+    let start = status.get("startTime");
+    let terminating = status.get("terminating");
     if change.finished_or_field_changed("active") && active.number() > 0 {
         active.invalid(errors, "active>0 is invalid for finished job");
     }
@@ -204,9 +210,12 @@ fn validate_indexes(
     spec: &FieldCursor<'_>,
     errors: &mut ErrorList,
 ) {
-    let (done, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
-    let (new_done, new_failed) = (change.changed("completedIndexes"), change.changed("failedIndexes"));
-    let (completions, per_index) = (spec.get("completions"), spec.get("backoffLimitPerIndex").exists());
+    let done = status.get("completedIndexes");
+    let failed = status.get("failedIndexes");
+    let new_done = change.changed("completedIndexes");
+    let new_failed = change.changed("failedIndexes");
+    let completions = spec.get("completions");
+    let per_index = spec.get("backoffLimitPerIndex").exists();
     let read = |set: &FieldCursor<'_>, name: &str, errors: &mut ErrorList| {
         if let Err(why) = indexes::parse(set.str(), completions.number()) {
             set.invalid(errors, format!("error parsing {name}: {why}"));
@@ -242,7 +251,8 @@ fn validate_indexes(
 /// Counters must not decrease, except `succeeded` of an elastic indexed job.
 fn counters(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     let before = |name: &str| change.old["status"][name].as_i64().unwrap_or(0);
-    let (failed, succeeded) = (status.get("failed"), status.get("succeeded"));
+    let failed = status.get("failed");
+    let succeeded = status.get("succeeded");
     if failed.number() < before("failed") {
         failed.invalid_as(errors, failed.number(), "cannot decrease the failed counter");
     }

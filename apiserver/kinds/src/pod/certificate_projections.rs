@@ -13,11 +13,9 @@ pub(super) const CERTIFICATE_PATHS: [&str; 3] = ["credentialBundlePath", "keyPat
 const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
 
 pub(super) fn trust_bundle(source: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (name, signer, selector) = (
-        source.get("name"),
-        source.get("signerName"),
-        source.get("labelSelector"),
-    );
+    let name = source.get("name");
+    let signer = source.get("signerName");
+    let selector = source.get("labelSelector");
     match (name.exists(), signer.exists()) {
         (true, true) => source.invalid(errors, "only one of name and signerName may be used"),
         (false, false) => source.required(errors, "either name or signerName must be specified"),
@@ -42,18 +40,22 @@ pub(super) fn trust_bundle(source: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 pub(super) fn pod_certificate(source: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let (signer, seconds) = (source.get("signerName"), source.get("maxExpirationSeconds"));
+    let signer = source.get("signerName");
+    let seconds = source.get("maxExpirationSeconds");
     signer_name(&signer, errors);
     user_annotations(&source.get("userAnnotations"), errors);
     source.get("keyType").one_of(errors, KEY_TYPES);
-    let most = max_lifetime_seconds(signer.str());
+    let max_lifetime = max_lifetime_seconds(signer.str());
     if seconds.int().is_some_and(|n| n < MIN_LIFETIME_SECONDS) {
         seconds.invalid(
             errors,
             format!("if provided, maxExpirationSeconds must be >= {MIN_LIFETIME_SECONDS}"),
         );
-    } else if seconds.number() > most {
-        seconds.invalid(errors, format!("if provided, maxExpirationSeconds must be <= {most}"));
+    } else if seconds.number() > max_lifetime {
+        seconds.invalid(
+            errors,
+            format!("if provided, maxExpirationSeconds must be <= {max_lifetime}"),
+        );
     }
     let paths = CERTIFICATE_PATHS.map(|name| source.get(name));
     paths.iter().for_each(|path| validate_non_reserved_path(path, errors));

@@ -28,15 +28,16 @@ pub(crate) fn overhead(overhead: &FieldCursor<'_>, errors: &mut ErrorList) {
 }
 
 fn check(requirements: &FieldCursor<'_>, names: ResourceNameValidator, errors: &mut ErrorList) {
-    let (most, least) = (requirements.get("limits"), requirements.get("requests"));
-    let limit_kinds = limits(&most, names, errors);
+    let container_limits = requirements.get("limits");
+    let least = requirements.get("requests");
+    let limit_kinds = limits(&container_limits, names, errors);
     let mut kinds = ResourceClasses::default();
     for (name, entry) in least.entries() {
         names(&entry, name, errors);
         let Some(requested) = resources::amount(&entry, name, errors) else {
             continue;
         };
-        against_limit(&most, &least, name, requested, errors);
+        against_limit(&container_limits, &least, name, requested, errors);
         kinds.observe(&entry, name, requested, errors);
     }
     let any = |f: fn(&ResourceClasses) -> bool| f(&kinds) || f(&limit_kinds);
@@ -46,14 +47,14 @@ fn check(requirements: &FieldCursor<'_>, names: ResourceNameValidator, errors: &
 }
 
 fn against_limit(
-    most: &FieldCursor<'_>,
+    container_limits: &FieldCursor<'_>,
     least: &FieldCursor<'_>,
     name: &str,
     requested: Quantity,
     errors: &mut ErrorList,
 ) {
     let overcommit = resources::may_overcommit(name);
-    match parse_quantity(most.key(name).value) {
+    match parse_quantity(container_limits.key(name).value) {
         Some(limit) if !overcommit && limit != requested => least.invalid_as(
             errors,
             requested.to_string(),
@@ -64,7 +65,7 @@ fn against_limit(
             requested.to_string(),
             format!("must be less than or equal to {name} limit of {limit}"),
         ),
-        None if !overcommit => most.required(errors, "Limit must be set for non overcommitable resources"),
+        None if !overcommit => container_limits.required(errors, "Limit must be set for non overcommitable resources"),
         _ => {}
     }
 }
@@ -106,10 +107,12 @@ fn limits(map: &FieldCursor<'_>, names: ResourceNameValidator, errors: &mut Erro
 }
 
 /// A container's claims must be declared by the pod.
-fn claim_names(list: &FieldCursor<'_>, known: Option<&BTreeSet<&str>>, errors: &mut ErrorList) {
-    let (mut seen, mut used) = (BTreeSet::new(), BTreeSet::new());
+fn claim_names(list: &FieldCursor<'_>, declared: Option<&BTreeSet<&str>>, errors: &mut ErrorList) {
+    let mut seen = BTreeSet::new();
+    let mut used = BTreeSet::new();
     for claim in list.items() {
-        let (name, request) = (claim.get("name").str().to_owned(), claim.get("request"));
+        let name = claim.get("name").str().to_owned();
+        let request = claim.get("request");
         if name.is_empty() {
             claim.required(errors, "");
             continue;
@@ -128,8 +131,8 @@ fn claim_names(list: &FieldCursor<'_>, known: Option<&BTreeSet<&str>>, errors: &
         }
         used.extend(key.split('/').next().map(str::to_owned));
         seen.insert(key);
-        if !known.is_some_and(|known| known.contains(name.as_str())) && !errors.is_truncated() {
-            let all: Vec<&str> = known.into_iter().flatten().copied().collect();
+        if !declared.is_some_and(|declared| declared.contains(name.as_str())) && !errors.is_truncated() {
+            let all: Vec<&str> = declared.into_iter().flatten().copied().collect();
             let rest = if all.is_empty() {
                 " which is empty".to_owned()
             } else {
@@ -191,7 +194,8 @@ pub(crate) fn pod_claims<'a>(claims: &FieldCursor<'a>, is_static: bool, errors: 
 pub(crate) fn resize_policy(policies: &FieldCursor<'_>, restart: &str, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for policy in policies.items() {
-        let (name, action) = (policy.get("resourceName"), policy.get("restartPolicy"));
+        let name = policy.get("resourceName");
+        let action = policy.get("restartPolicy");
         if !seen.insert(name.str().to_owned()) {
             policy.duplicate_of(errors, name.str(), "");
         }
@@ -241,11 +245,11 @@ pub fn pod_level(spec: &FieldCursor<'_>, known_claims: &BTreeSet<&str>, errors: 
     let limits = requirements.get("limits");
     for (index, c) in list(spec.value, "/containers").iter().enumerate() {
         for (name, amount) in amounts(c, "limits") {
-            if let Some(most) = parse_quantity(limits.key(&name).value).filter(|most| amount > *most) {
+            if let Some(pod_limit) = parse_quantity(limits.key(&name).value).filter(|pod_limit| amount > *pod_limit) {
                 errors.push(FieldError::invalid(
                     format!("{requirements}.containers[{index}][{name}].limits"),
                     amount.to_string(),
-                    format!("must be less than or equal to pod limits of {most}"),
+                    format!("must be less than or equal to pod limits of {pod_limit}"),
                 ));
             }
         }
@@ -287,7 +291,8 @@ pub(crate) fn aggregate(spec: &Value, which: &str) -> Amounts {
     for c in list(spec, "/containers") {
         add(&mut running, &amounts(c, which));
     }
-    let (mut sidecars, mut starting) = (Amounts::new(), Amounts::new());
+    let mut sidecars = Amounts::new();
+    let mut starting = Amounts::new();
     for c in list(spec, "/initContainers") {
         let mut at_once = amounts(c, which);
         if is_sidecar(c) {
@@ -308,9 +313,9 @@ fn add(sum: &mut Amounts, more: &Amounts) {
     }
 }
 
-fn raise(most: &mut Amounts, other: &Amounts) {
+fn raise(maxima: &mut Amounts, other: &Amounts) {
     for (name, amount) in other {
-        let entry = most.entry(name.clone()).or_insert(*amount);
+        let entry = maxima.entry(name.clone()).or_insert(*amount);
         *entry = (*entry).max(*amount);
     }
 }

@@ -62,9 +62,10 @@ pub(crate) static REQUEST: SimpleStrategy = SimpleStrategy {
 /// The longest lifetime that a signer may be asked for.
 pub(crate) fn max_lifetime_seconds(signer: &str) -> i64 {
     let domain = signer.split('/').next().unwrap_or_default();
-    match domain == "kubernetes.io" || domain.ends_with(".kubernetes.io") {
-        true => DAY,
-        false => 91 * DAY,
+    if domain == "kubernetes.io" || domain.ends_with(".kubernetes.io") {
+        DAY
+    } else {
+        91 * DAY
     }
 }
 
@@ -106,9 +107,12 @@ fn validate_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         }
     }
     let seconds = spec.get("maxExpirationSeconds");
-    let most = max_lifetime_seconds(spec.get("signerName").str());
-    if !(MIN_LIFETIME_SECONDS..=most).contains(&seconds.number()) {
-        seconds.invalid(errors, format!("must be in the range [{MIN_LIFETIME_SECONDS}, {most}]"));
+    let max_lifetime = max_lifetime_seconds(spec.get("signerName").str());
+    if !(MIN_LIFETIME_SECONDS..=max_lifetime).contains(&seconds.number()) {
+        seconds.invalid(
+            errors,
+            format!("must be in the range [{MIN_LIFETIME_SECONDS}, {max_lifetime}]"),
+        );
     }
     if spec.get("stubPKCS10Request").is_empty() {
         let detail = "exactly one of (stubPKCS10Request) or (pkixPublicKey, proofOfPossession) must be set";

@@ -49,9 +49,9 @@ struct Simulation {
     checker: Arc<Mutex<HistoryChecker>>,
     clients: SimClients,
     machines: Vec<SimNode>,
-    desk: SimOperator,
+    operator: SimOperator,
     /// Runtime for operator commands.
-    office: Runtime,
+    operator_runtime: Runtime,
     plan: Option<tokio::task::JoinHandle<()>>,
     plans: usize,
     copy: Option<ListResult>,
@@ -109,11 +109,11 @@ impl Simulation {
             .build();
         Self {
             clients: SimClients::new(rng.random(), &checker),
-            desk: SimOperator::new(&network, numbers, rng.random()),
+            operator: SimOperator::new(&network, numbers, rng.random()),
             network,
             checker,
             machines,
-            office: office.expect("a runtime"),
+            operator_runtime: office.expect("a runtime"),
             plan: None,
             plans: 0,
             copy: None,
@@ -149,9 +149,9 @@ impl Simulation {
             }
         }
         self.machines.iter_mut().for_each(SimNode::tick);
-        self.office
+        self.operator_runtime
             .block_on(async { tokio::time::sleep(Duration::from_millis(determinism::TICK_MS)).await });
-        for order in self.desk.take_actions() {
+        for order in self.operator.take_actions() {
             self.execute(order);
         }
         self.supervise();
@@ -180,11 +180,11 @@ impl Simulation {
             OperatorAction::Recover(number, text) => self.machines[number - 1].flags.recover = Some(text),
             OperatorAction::Put(number, path, content) => self.machines[number - 1].disk.put(&path, content),
             OperatorAction::Begin => {
-                self.checker.lock().begun += 1;
+                self.checker.lock().restores_left += 1;
                 self.clocks_are_kept = true;
                 self.machines.iter_mut().for_each(|machine| machine.skew %= 300);
             }
-            OperatorAction::Accuse(why) => self.checker.lock().report_violation(why),
+            OperatorAction::ReportViolation(why) => self.checker.lock().report_violation(why),
         }
     }
 
@@ -204,7 +204,7 @@ impl Simulation {
             }
             let Some(process) = &machine.process else { continue };
             match process.stage() {
-                StartupStage::Runs(store) => {
+                StartupStage::Running(store) => {
                     if let Err(why) = store.running() {
                         tracing::info!(machine = number, why, "has stopped");
                         drop(store);
@@ -300,13 +300,13 @@ impl Simulation {
             }
             10..13 => self.network.heal(),
             13 => {
-                let weather = NetworkFaults {
+                let faults = NetworkFaults {
                     lost: self.rng.random_range(0..100),
                     doubled: self.rng.random_range(0..100),
                     late: self.rng.random_range(0..300),
                     lateness: [20, 200, 3000][self.rng.random_range(0..3)],
                 };
-                self.network.set_faults(weather);
+                self.network.set_faults(faults);
             }
             14 => machine.disk.set_full(self.rng.random()),
             15 => machine.disk.set_failing([0, 30, 300][self.rng.random_range(0..3)]),
@@ -366,8 +366,8 @@ impl Simulation {
             if !has_plan && determinism::now() >= plan_at {
                 has_plan = true;
                 self.plans += 1;
-                let plan = self.desk.random_operation(self.copy.take(), self.plans);
-                self.plan = Some(self.office.spawn(plan));
+                let plan = self.operator.random_operation(self.copy.take(), self.plans);
+                self.plan = Some(self.operator_runtime.spawn(plan));
             }
             if self.plan.is_none() {
                 self.check_health();
@@ -383,11 +383,11 @@ impl Simulation {
 
     /// Runs the simulation until the condition holds.
     fn wait(&mut self, what: &str, limit: u64, mut is_so: impl FnMut(&mut Self) -> bool) -> u64 {
-        let begun = determinism::now();
+        let started = determinism::now();
         while !is_so(self) {
             self.tick();
             self.check();
-            if determinism::now() - begun > limit {
+            if determinism::now() - started > limit {
                 let states: Vec<_> = self
                     .machines
                     .iter()
@@ -396,7 +396,7 @@ impl Simulation {
                 panic!("{what} takes more than {limit} ms: {states:?}");
             }
         }
-        determinism::now() - begun
+        determinism::now() - started
     }
 
     /// Heals all faults, waits for all members to return and checks their responses.
@@ -457,11 +457,11 @@ impl Simulation {
 
     /// A node's contents once no client request is pending.
     fn read(&mut self, at: usize) -> ListResult {
-        let answer: Arc<Mutex<Option<ListResult>>> = Arc::default();
-        let found = answer.clone();
+        let result: Arc<Mutex<Option<ListResult>>> = Arc::default();
+        let found = result.clone();
         self.wait("a list", REJOIN_TIMEOUT_MS, |simulation| {
-            let (machine, asks) = (&simulation.machines[at], simulation.rng.random_ratio(1, 30));
-            if let (Some(process), Some(store), true) = (&machine.process, machine.store(), asks) {
+            let (machine, is_sampled) = (&simulation.machines[at], simulation.rng.random_ratio(1, 30));
+            if let (Some(process), Some(store), true) = (&machine.process, machine.store(), is_sampled) {
                 let found = found.clone();
                 process.spawn(async move {
                     let query = ListQuery {
@@ -473,9 +473,9 @@ impl Simulation {
                     }
                 });
             }
-            answer.lock().is_some()
+            result.lock().is_some()
         });
-        let list = answer.lock().take().expect("a list");
+        let list = result.lock().take().expect("a list");
         let mut checker = self.checker.lock();
         let what = format!("the end at m{}", at + 1);
         checker.record_list(list.revision, "", state_from_entries(&list.entries), what);
@@ -488,7 +488,7 @@ fn describe_state(machine: &SimNode) -> String {
         None => "is down".into(),
         Some(StartupStage::Starting) => "starts".into(),
         Some(StartupStage::Refused(why)) => why,
-        Some(StartupStage::Runs(store)) => format!("revision {}, {:?}", store.revision(), store.health()),
+        Some(StartupStage::Running(store)) => format!("revision {}, {:?}", store.revision(), store.health()),
     }
 }
 
@@ -533,8 +533,8 @@ fn run(seed: u64) -> String {
         .env(SEED_ENV, seed.to_string())
         .output()
         .expect("run this program");
-    let said = String::from_utf8_lossy(&run.stderr);
-    let lines: Vec<&str> = said.lines().collect();
+    let stderr = String::from_utf8_lossy(&run.stderr);
+    let lines: Vec<&str> = stderr.lines().collect();
     let last = &lines[lines.len().saturating_sub(60)..];
     assert!(
         run.status.success(),

@@ -70,7 +70,9 @@ fn resync_key() -> ObjectKey {
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("acme");
-    let (client, shutdown, events) = (setup.client.clone(), setup.shutdown.clone(), setup.events("acme"));
+    let client = setup.client.clone();
+    let shutdown = setup.shutdown.clone();
+    let events = setup.events("acme");
     let by_settings = queue.clone();
     setup.informers.acme.on_event(move |_| by_settings.add(resync_key()));
     let by_credentials = queue.clone();
@@ -85,7 +87,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         .on_event(move |event| by_secret.add(api::Object::key(&**event.object())));
     let by_entrance = queue.clone();
     // The desired certificates depend on several objects, so every change triggers a full resync.
-    let entrances = host_owners::watch(setup, move || by_entrance.add(resync_key()));
+    let ownership_caches = host_owners::watch(setup, move || by_entrance.add(resync_key()));
     let again = queue.clone();
     setup.run("acme", queue, WORKERS, move |caches| {
         let certifier = Arc::new(AcmeController {
@@ -94,7 +96,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             queue: again,
             events,
             shutdown,
-            entrances,
+            ownership_caches,
             is_tidy: AtomicBool::new(false),
             wanted: parking_lot::Mutex::default(),
             ownership: parking_lot::Mutex::default(),
@@ -103,7 +105,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             unfinished: parking_lot::Mutex::default(),
             proxy: ProxyConnector::from_env(),
             account: Mutex::default(),
-            trouble: FailureLog::new("read the ACME settings", "fix the ConfigMap kube-system/acme"),
+            failure_log: FailureLog::new("read the ACME settings", "fix the ConfigMap kube-system/acme"),
         });
         move |key| {
             let certifier = certifier.clone();
@@ -143,7 +145,7 @@ struct AcmeController {
     queue: Queue<ObjectKey>,
     events: EventRecorder,
     shutdown: Shutdown,
-    entrances: OwnershipCaches,
+    ownership_caches: OwnershipCaches,
     /// Whether challenges left by a previous leader have been cleared.
     is_tidy: AtomicBool,
     /// The digest of the settings and the desired certificates as of the last resync.
@@ -157,7 +159,7 @@ struct AcmeController {
     unfinished: parking_lot::Mutex<BTreeMap<String, UnfinishedOrder>>,
     proxy: ProxyConnector,
     account: Mutex<Option<Arc<AcmeSession>>>,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl AcmeController {
@@ -171,11 +173,11 @@ impl AcmeController {
             }
             Some(Ok(settings)) => settings,
             Some(Err(error)) => {
-                self.trouble.failed(&error);
+                self.failure_log.failed(&error);
                 return Ok(Action::Done);
             }
         };
-        self.trouble.succeeded();
+        self.failure_log.succeeded();
         if key == resync_key() {
             return self.resync(settings).await;
         }
@@ -189,7 +191,7 @@ impl AcmeController {
         let secrets = self.client.api::<Secret>();
         let secret = match secrets.get(&key.namespace, &key.name).await {
             Err(error) if error.is_not_found() => None,
-            answer => Some(answer.map_err(Error::client(format!("get Secret {key}")))?),
+            response => Some(response.map_err(Error::client(format!("get Secret {key}")))?),
         };
         let request = CertificateRequest {
             key: &key,
@@ -340,8 +342,9 @@ impl AcmeController {
                 .await?;
             self.is_tidy.store(true, Ordering::Relaxed);
         }
-        let snapshot = OwnershipSnapshot::take(&self.entrances).await;
-        let (mut wanted, refusals) = desired::desired_certificates(&IngressObjects::from_caches(&self.entrances.known));
+        let snapshot = OwnershipSnapshot::take(&self.ownership_caches).await;
+        let (mut wanted, refusals) =
+            desired::desired_certificates(&IngressObjects::from_caches(&self.ownership_caches.routing));
         self.reject_foreign_hosts(&snapshot, &mut wanted, refusals);
         let digest = self.settings_digest(&settings);
         let (then, before) = std::mem::replace(&mut *self.wanted.lock(), (Some(digest.clone()), wanted.clone()));
@@ -397,7 +400,7 @@ impl AcmeController {
         replaces: Option<&CertificateId>,
         tries: &OrderAttempts,
     ) -> Result<FinalizedOrder, OrderError> {
-        let way = ChallengeMethod::for_attempt(settings, wanted.has_http, tries.count);
+        let method = ChallengeMethod::for_attempt(settings, wanted.has_http, tries.count);
         let mut rejected = None;
         let (opened, (order, proofs)) = loop {
             let opened = self.session(settings, rejected.as_deref()).await?;
@@ -406,7 +409,7 @@ impl AcmeController {
                 &wanted.granted,
                 settings.profile.as_deref(),
                 replaces,
-                &way,
+                &method,
             )
             .await
             {
@@ -414,12 +417,12 @@ impl AcmeController {
                 started => break (opened, started?),
             }
         };
-        let shown = self.set_challenges(&opened, &way, &proofs, true).await;
+        let shown = self.set_challenges(&opened, &method, &proofs, true).await;
         let outcome = match shown {
-            Ok(()) => order::finalize_order(order, &way).await,
+            Ok(()) => order::finalize_order(order, &method).await,
             Err(error) => Err(error.into()),
         };
-        if let Err(error) = self.set_challenges(&opened, &way, &proofs, false).await {
+        if let Err(error) = self.set_challenges(&opened, &method, &proofs, false).await {
             tracing::debug!(%error, "cannot clean up ACME challenges");
         }
         outcome
@@ -432,14 +435,14 @@ impl AcmeController {
         settings: &AcmeSettings,
         rejected: Option<&AcmeSession>,
     ) -> Result<Arc<AcmeSession>, OrderError> {
-        let said = |doing: &str| {
-            let doing = doing.to_owned();
-            move |error: client::Error| format!("{doing}: {error}")
+        let client_error = |operation: &str| {
+            let operation = operation.to_owned();
+            move |error: client::Error| format!("{operation}: {error}")
         };
         let secrets = self.client.api::<Secret>();
         let credentials = match secrets.get(NAMESPACE, CREDENTIALS_SECRET).await {
             Err(error) if error.is_not_found() => AcmeCredentials::default(),
-            answer => AcmeCredentials::read(&answer.map_err(said("read the Secret acme-credentials"))?)
+            response => AcmeCredentials::read(&response.map_err(client_error("read the Secret acme-credentials"))?)
                 .map_err(|error| format!("the Secret {NAMESPACE}/{CREDENTIALS_SECRET}: {error}"))?,
         };
         let mut opened = self.account.lock().await;
@@ -458,7 +461,7 @@ impl AcmeController {
         let name = account_key(&settings.server);
         let accounts = match secrets.get(NAMESPACE, ACCOUNTS_SECRET).await {
             Err(error) if error.is_not_found() => None,
-            answer => Some(answer.map_err(said("read the Secret acme-accounts"))?),
+            response => Some(response.map_err(client_error("read the Secret acme-accounts"))?),
         };
         let kept = accounts.as_ref().and_then(|secret| secret.data.as_ref()?.get(&name));
         let kept: Option<StoredAccount> = match kept.filter(|_| !is_rejected) {
@@ -467,13 +470,13 @@ impl AcmeController {
                 format!("{name} in the Secret {NAMESPACE}/{ACCOUNTS_SECRET}: {error}; delete it for a new account")
             })?),
         };
-        let (account, news) = match order::open_account(&http, settings, &credentials, kept).await {
+        let (account, updated_secret) = match order::open_account(&http, settings, &credentials, kept).await {
             Err(error) if error.is_unknown_account() => {
                 order::open_account(&http, settings, &credentials, None).await?
             }
             outcome => outcome?,
         };
-        if let Some(kept) = news {
+        if let Some(kept) = updated_secret {
             let text = serde_json::to_vec(&kept).map_err(|error| error.to_string())?;
             let mut secret = accounts.clone().unwrap_or_else(|| Secret {
                 metadata: meta(NAMESPACE, ACCOUNTS_SECRET),
@@ -484,7 +487,7 @@ impl AcmeController {
                 None => secrets.create(&secret).await,
                 Some(_) => secrets.update(&secret).await,
             };
-            written.map_err(said("store the account in the Secret acme-accounts"))?;
+            written.map_err(client_error("store the account in the Secret acme-accounts"))?;
         }
         let new = Arc::new(AcmeSession {
             settings: settings.clone(),
@@ -500,25 +503,25 @@ impl AcmeController {
     async fn set_challenges(
         &self,
         opened: &AcmeSession,
-        way: &ChallengeMethod,
+        method: &ChallengeMethod,
         proofs: &[ChallengeResponse],
         is_shown: bool,
     ) -> Result<(), String> {
-        if let ChallengeMethod::Dns(dns) = way {
+        if let ChallengeMethod::Dns(dns) = method {
             for proof in proofs {
                 let name = format!("_acme-challenge.{}.", proof.host);
-                let doing = if is_shown { "present" } else { "cleanup" };
+                let endpoint = if is_shown { "present" } else { "cleanup" };
                 let credentials = opened.credentials.dns.as_ref();
                 opened
                     .http
-                    .update_txt_record(dns, credentials, doing, (&name, &proof.record))
+                    .update_txt_record(dns, credentials, endpoint, (&name, &proof.record))
                     .await?;
             }
         } else if !proofs.is_empty() {
             let data: BTreeMap<String, Option<&str>> = proofs
                 .iter()
                 .map(|proof| {
-                    let key = match way {
+                    let key = match method {
                         ChallengeMethod::Tls => format!("{HOST_KEY_PREFIX}{}", proof.host),
                         _ => proof.token.clone(),
                     };
@@ -531,7 +534,7 @@ impl AcmeController {
             written.map_err(|error| error.to_string())?;
         }
         if is_shown && !proofs.is_empty() {
-            let wait = match way {
+            let wait = match method {
                 ChallengeMethod::Dns(dns) => dns.wait,
                 _ => CHALLENGE_PROPAGATION_DELAY,
             };
@@ -566,9 +569,10 @@ impl AcmeController {
         data.insert("tls.crt".to_owned(), ByteString(issued.chain.into_bytes()));
         data.insert("tls.key".to_owned(), ByteString(issued.key.into_bytes()));
         let secrets = self.client.api::<Secret>();
-        let written = match is_new {
-            true => secrets.create(&secret).await,
-            false => secrets.update(&secret).await,
+        let written = if is_new {
+            secrets.create(&secret).await
+        } else {
+            secrets.update(&secret).await
         };
         match written {
             Ok(_) => Ok(held),
@@ -649,22 +653,22 @@ impl AcmeController {
     /// Patches one of the controller's ConfigMaps, creating it if missing.
     async fn patch_config_map(&self, name: &str, patch: &serde_json::Value) -> Result<(), Error> {
         let maps = self.client.api::<ConfigMap>();
-        let doing = || format!("write the ConfigMap {name}");
+        let operation = || format!("write the ConfigMap {name}");
         let patch = Patch::Merge(patch.clone());
         match maps.patch(NAMESPACE, name, "", &patch).await {
             Err(error) if error.is_not_found() => {}
-            answer => return answer.map(drop).map_err(Error::client(doing())),
+            response => return response.map(drop).map_err(Error::client(operation())),
         }
         let new = ConfigMap {
             metadata: meta(NAMESPACE, name),
             ..ConfigMap::default()
         };
         match maps.create(&new).await {
-            Err(error) if !error.is_already_exists() => return Err(Error::client(doing())(error)),
+            Err(error) if !error.is_already_exists() => return Err(Error::client(operation())(error)),
             _ => {}
         }
         let written = maps.patch(NAMESPACE, name, "", &patch).await;
-        written.map(drop).map_err(Error::client(doing()))
+        written.map(drop).map_err(Error::client(operation()))
     }
 }
 

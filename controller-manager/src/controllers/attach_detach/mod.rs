@@ -32,9 +32,10 @@ const VOLUME_BUSY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("attach_detach");
     enqueue_node(&queue, &mut setup.informers.pods, |pod: &CachedPod| {
-        match !pod.claims.is_empty() {
-            true => pods::node(pod).to_owned(),
-            false => String::new(),
+        if !pod.claims.is_empty() {
+            pods::node(pod).to_owned()
+        } else {
+            String::new()
         }
     });
     enqueue_node(&queue, &mut setup.informers.nodes, |node: &Node| node.name().to_owned());
@@ -52,7 +53,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             _ => last.lock().remove(node.name()),
         };
     });
-    let (client, events) = (setup.client.clone(), setup.events("attachdetach-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("attachdetach-controller");
     setup.run("attach_detach", queue, 4, move |caches| {
         let attacher = Arc::new(AttachDetachController {
             client,
@@ -60,13 +62,13 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             pods: caches.pods,
             nodes: caches.nodes,
             attachments: caches.volume_attachments,
-            known: StorageCaches {
+            caches: StorageCaches {
                 claims: caches.persistent_volume_claims,
                 volumes: caches.persistent_volumes,
                 drivers: caches.csi_drivers,
             },
             unused: Mutex::default(),
-            begun: Mutex::default(),
+            pending: Mutex::default(),
             gone,
         });
         move |key| {
@@ -116,23 +118,23 @@ struct AttachDetachController {
     pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     attachments: Cache<VolumeAttachment>,
-    known: StorageCaches,
+    caches: StorageCaches,
     /// Since when each attachment has been unneeded. A new leader restarts the clock, which errs on the safe side.
     unused: Mutex<HashMap<String, Instant>>,
-    begun: Mutex<PendingAttachments>,
+    pending: Mutex<PendingAttachments>,
     /// The last state of deleted Nodes: the host may still be running and writing to its volumes.
     gone: Arc<Mutex<HashMap<String, Arc<Node>>>>,
 }
 
 impl AttachDetachController {
     async fn reconcile(&self, name: &str) -> Result<Action, Error> {
-        let open = self.begun.lock().unresolved(name);
+        let open = self.pending.lock().unresolved(name);
         for (volume, attachment) in open {
             self.resolve_pending(&volume, &attachment).await?;
         }
         let node = self.nodes.get(&ObjectKey::new("", name));
         let attachments = self.attachments.by_index(NODE, name);
-        let wanted = plan::desired_volumes(&self.pods.by_index(NODE, name), &self.known);
+        let wanted = plan::desired_volumes(&self.pods.by_index(NODE, name), &self.caches);
         if wanted.is_empty() && attachments.is_empty() {
             self.gone.lock().remove(name);
             return self.update_node_status(node.as_deref(), &attachments).await;
@@ -146,14 +148,15 @@ impl AttachDetachController {
             attachments: &attachments,
         };
         let plan = {
-            let (mut unused, mut begun) = (self.unused.lock(), self.begun.lock());
+            let mut unused = self.unused.lock();
+            let mut pending = self.pending.lock();
             let is_wanted = |it: &VolumeAttachment| volume_of(it).is_some_and(|volume| wanted.contains_key(volume));
             for attachment in attachments.iter().filter(|it| is_wanted(it)) {
                 unused.remove(attachment.name());
             }
             let plan = plan::plan(
                 &seen,
-                |volume| self.other_nodes(volume, name, &mut begun),
+                |volume| self.other_nodes(volume, name, &mut pending),
                 |attachment| {
                     unused
                         .entry(attachment.to_owned())
@@ -162,7 +165,7 @@ impl AttachDetachController {
                 },
             );
             for (volume, attachment) in plan.attach.iter().filter_map(|it| Some((volume_of(it)?, it.name()))) {
-                begun.insert(volume, name, attachment);
+                pending.insert(volume, name, attachment);
             }
             plan
         };
@@ -170,12 +173,15 @@ impl AttachDetachController {
         for attachment in &plan.attach {
             let volume = volume_of(attachment).unwrap_or_default();
             match self.client.api::<VolumeAttachment>().create(attachment).await {
-                Ok(made) => self.begun.lock().resolve(volume, made.resource_version().parse().ok()),
+                Ok(created) => self
+                    .pending
+                    .lock()
+                    .resolve(volume, created.resource_version().parse().ok()),
                 Err(error) if error.is_already_exists() => self.resolve_pending(volume, attachment.name()).await?,
                 Err(error) => {
                     // After a transport error or timeout it may have been created; the next pass checks.
                     if !error.is_transient() {
-                        self.begun.lock().resolve(volume, None);
+                        self.pending.lock().resolve(volume, None);
                     }
                     return Err(Error::client(format!("attach a volume to node {name}"))(error));
                 }
@@ -190,7 +196,8 @@ impl AttachDetachController {
             }
         }
         for attachment in &plan.detach {
-            let (api, how) = (self.client.api::<VolumeAttachment>(), DeleteParams::default());
+            let api = self.client.api::<VolumeAttachment>();
+            let how = DeleteParams::default();
             if let Err(error) = api.delete("", attachment, &how).await
                 && !error.is_not_found()
             {
@@ -213,10 +220,8 @@ impl AttachDetachController {
             .iter()
             .filter(|it| it.spec.attacher == predicates::attachment::SAN_ATTACHER);
         for attachment in own.filter(|it| !it.status.as_ref().is_some_and(|status| status.attached)) {
-            let (api, patch) = (
-                self.client.api::<VolumeAttachment>(),
-                Patch::Merge(json!({"status": {"attached": true}})),
-            );
+            let api = self.client.api::<VolumeAttachment>();
+            let patch = Patch::Merge(json!({"status": {"attached": true}}));
             if let Err(error) = api.patch("", attachment.name(), "status", &patch).await
                 && !error.is_not_found()
             {
@@ -231,22 +236,22 @@ impl AttachDetachController {
     /// Determines whether a pending attachment was created.
     async fn resolve_pending(&self, volume: &str, attachment: &str) -> Result<(), Error> {
         let revision = match self.client.api::<VolumeAttachment>().get("", attachment).await {
-            Ok(made) => made.resource_version().parse().ok(),
+            Ok(created) => created.resource_version().parse().ok(),
             Err(error) if error.is_not_found() => None,
             Err(error) => return Err(Error::client(format!("read VolumeAttachment {attachment}"))(error)),
         };
-        self.begun.lock().resolve(volume, revision);
+        self.pending.lock().resolve(volume, revision);
         Ok(())
     }
 
     /// The other nodes that have a volume attached or pending.
-    fn other_nodes(&self, volume: &str, node: &str, begun: &mut PendingAttachments) -> Vec<String> {
+    fn other_nodes(&self, volume: &str, node: &str, pending: &mut PendingAttachments) -> Vec<String> {
         // Read first, so that the attachments are at least this recent.
         let cached = self.attachments.revision();
         let attachments = self.attachments.by_index(VOLUME_INDEX, volume);
         let nodes = attachments.iter().map(|attachment| attachment.spec.node_name.clone());
-        let begun = begun.node(volume, cached).map(str::to_owned);
-        nodes.chain(begun).filter(|other| other != node).collect()
+        let pending = pending.node(volume, cached).map(str::to_owned);
+        nodes.chain(pending).filter(|other| other != node).collect()
     }
 
     /// Records attach failures as events on the pods.
@@ -256,7 +261,7 @@ impl AttachDetachController {
         attachments: &[Arc<VolumeAttachment>],
         taken: &[String],
     ) {
-        let tell = |volume: &str, kind, reason: &str, text: &str| {
+        let record_event = |volume: &str, kind, reason: &str, text: &str| {
             for pod in wanted.get(volume).iter().flat_map(|wanted| &wanted.pods) {
                 self.events.event(&**pod, kind, reason, text);
             }
@@ -265,7 +270,7 @@ impl AttachDetachController {
             let text = format!(
                 "Multi-Attach error for volume \"{volume}\" Volume is already exclusively attached to one node and can't be attached to another"
             );
-            tell(volume, EventType::Warning, "FailedAttachVolume", &text);
+            record_event(volume, EventType::Warning, "FailedAttachVolume", &text);
         }
         for attachment in attachments {
             let error = attachment
@@ -275,7 +280,7 @@ impl AttachDetachController {
             let message = error.and_then(|error| error.message.as_deref());
             if let (Some(volume), Some(message)) = (volume_of(attachment), message) {
                 let text = format!("AttachVolume.Attach failed for volume \"{volume}\" : {message}");
-                tell(volume, EventType::Warning, "FailedAttachVolume", &text);
+                record_event(volume, EventType::Warning, "FailedAttachVolume", &text);
             }
         }
     }
@@ -285,10 +290,10 @@ impl AttachDetachController {
         node: Option<&Node>,
         attachments: &[Arc<VolumeAttachment>],
     ) -> Result<Action, Error> {
-        let attached = plan::attached_volumes(attachments, &self.known);
-        let told = |status: &NodeStatus| status.volumes_attached.clone().unwrap_or_default();
+        let attached = plan::attached_volumes(attachments, &self.caches);
+        let attached_volumes = |status: &NodeStatus| status.volumes_attached.clone().unwrap_or_default();
         if let Some(node) = node
-            && node.status.as_ref().map(told).unwrap_or_default() != attached
+            && node.status.as_ref().map(attached_volumes).unwrap_or_default() != attached
         {
             let patch = Patch::Merge(json!({"status": {"volumesAttached": attached}}));
             let patched = self.client.api::<Node>().patch("", node.name(), "status", &patch).await;

@@ -336,9 +336,9 @@ mod tests {
                 attachments: &[],
             };
             let plan = plan(&seen, |_| others.clone(), |_| Duration::ZERO);
-            let made: Vec<_> = plan.attach.iter().map(|it| it.name().to_owned()).collect();
+            let attachment: Vec<_> = plan.attach.iter().map(|it| it.name().to_owned()).collect();
             let name = attachment::name("handle-of-pv-a", DRIVER, "n");
-            assert_eq!(made, if attaches { vec![name] } else { vec![] }, "{mode}");
+            assert_eq!(attachment, if attaches { vec![name] } else { vec![] }, "{mode}");
             assert_eq!(plan.taken.is_empty(), attaches);
         }
     }
@@ -355,9 +355,9 @@ mod tests {
             wanted: &wanted,
             attachments: &[],
         };
-        let made = plan(&seen, |_| vec![], |_| Duration::ZERO).attach.remove(0);
-        let name = made.name().to_owned();
-        let attachments = [Arc::new(made)];
+        let attachment = plan(&seen, |_| vec![], |_| Duration::ZERO).attach.remove(0);
+        let name = attachment.name().to_owned();
+        let attachments = [Arc::new(attachment)];
         assert_eq!(
             attached_volumes(&attachments, &store),
             vec![],
@@ -416,7 +416,9 @@ mod tests {
         let mut theirs = VolumeAttachment::default();
         theirs.metadata.name = Some("by-hand".into());
         theirs.spec.source.persistent_volume_name = Some("pv-a".into());
-        let (node, nothing, attachments) = (node("True", false, vec![]), BTreeMap::new(), [Arc::new(theirs)]);
+        let node = node("True", false, vec![]);
+        let nothing = BTreeMap::new();
+        let attachments = [Arc::new(theirs)];
         let seen = NodeVolumeState {
             name: "n",
             node: Some(&node),
@@ -451,7 +453,8 @@ mod tests {
             volume: Arc::new(lun(&["ReadWriteOnce"], false)),
             pods: Vec::new(),
         };
-        let (wanted, released) = ([("lun".to_owned(), volume)].into(), node("True", false, Vec::new()));
+        let wanted = [("lun".to_owned(), volume)].into();
+        let released = node("True", false, Vec::new());
         let seen = NodeVolumeState {
             name: "n",
             node: Some(&released),

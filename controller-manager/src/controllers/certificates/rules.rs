@@ -309,8 +309,8 @@ mod tests {
             };
             names.to_der().unwrap()
         };
-        let fine = with_extensions(&[(NAMES, names("n"))]).unwrap();
-        assert_eq!(fine.names.dns, ["n"]);
+        let valid = with_extensions(&[(NAMES, names("n"))]).unwrap();
+        assert_eq!(valid.names.dns, ["n"]);
         let twice = with_extensions(&[(NAMES, names("kubernetes.default.svc")), (NAMES, names("n"))]);
         assert!(
             twice
@@ -338,10 +338,8 @@ mod tests {
 
     #[test]
     fn each_signer_enforces_its_rules() {
-        let (client, serving) = (
-            ["digital signature", "client auth"],
-            ["digital signature", "server auth"],
-        );
+        let client = ["digital signature", "client auth"];
+        let serving = ["digital signature", "server auth"];
         let user = ParsedCsr {
             common_name: "jane".into(),
             ..ParsedCsr::default()
@@ -387,10 +385,8 @@ mod tests {
 
     #[test]
     fn only_node_requests_are_auto_approved() {
-        let (client, serving) = (
-            ["digital signature", "client auth"],
-            ["digital signature", "server auth"],
-        );
+        let client = ["digital signature", "client auth"];
+        let serving = ["digital signature", "server auth"];
         let proxy = ParsedCsr {
             common_name: PROXY.0.into(),
             organizations: vec![PROXY.1.into()],
@@ -429,10 +425,10 @@ mod tests {
             (CLIENT_SIGNER, &client, &administrator, none, none),
             (CLIENT_SIGNER, &client, &node(), none, none),
         ] {
-            let mut asked = request(signer, usages);
-            assert_eq!(approval_permissions(&asked, wanted), itself, "{signer} {wanted:?}");
-            asked.spec.username = Some("system:bootstrap:abcdef".into());
-            assert_eq!(approval_permissions(&asked, wanted), others, "{signer} {wanted:?}");
+            let mut csr = request(signer, usages);
+            assert_eq!(approval_permissions(&csr, wanted), itself, "{signer} {wanted:?}");
+            csr.spec.username = Some("system:bootstrap:abcdef".into());
+            assert_eq!(approval_permissions(&csr, wanted), others, "{signer} {wanted:?}");
         }
     }
 }

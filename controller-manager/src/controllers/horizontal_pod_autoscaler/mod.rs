@@ -45,14 +45,15 @@ const MAX_SCALE_ATTEMPTS: usize = 5;
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("horizontalpodautoscaler");
-    let waking = queue.clone();
+    let handler_queue = queue.clone();
     setup.informers.autoscalers.on_event(move |event| {
         // Status writes must not trigger an early reconcile.
         if !matches!(event, Event::Updated { old, new } if old.spec == new.spec) {
-            waking.add(event.object().key());
+            handler_queue.add(event.object().key());
         }
     });
-    let (client, events) = (setup.client.clone(), setup.events("horizontal-pod-autoscaler"));
+    let client = setup.client.clone();
+    let events = setup.events("horizontal-pod-autoscaler");
     let settings = setup.config.horizontal_pod_autoscaler;
     let workers = setup.config.concurrent_horizontal_pod_autoscaler_syncs;
     setup.run("horizontalpodautoscaler", queue, workers, move |caches| {
@@ -62,7 +63,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             events,
             caches,
             settings,
-            known: Mutex::default(),
+            cache: Mutex::default(),
         });
         move |key| {
             let autoscalers = autoscalers.clone();
@@ -77,7 +78,7 @@ struct HorizontalController {
     caches: Caches,
     sources: MetricsClient,
     settings: AutoscalerSettings,
-    known: Mutex<AutoscalerCache>,
+    cache: Mutex<AutoscalerCache>,
 }
 
 /// State kept between reconciles.
@@ -91,9 +92,9 @@ struct AutoscalerCache {
 impl HorizontalController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Action, Error> {
         let Some(autoscaler) = self.caches.autoscalers.get(&key) else {
-            let mut known = self.known.lock();
-            known.histories.remove(&key);
-            known.selectors.remove(&key);
+            let mut state = self.cache.lock();
+            state.histories.remove(&key);
+            state.selectors.remove(&key);
             return Ok(Action::Done);
         };
         let mut report = StatusBuilder::new(&autoscaler, Timestamp::now());
@@ -127,7 +128,8 @@ impl HorizontalController {
         scale: Scale,
         report: &mut StatusBuilder,
     ) {
-        let (key, before) = (autoscaler.key(), current_replicas(&scale));
+        let key = autoscaler.key();
+        let before = current_replicas(&scale);
         let measurement = match scaling_mode(spec(autoscaler), before, report) {
             ScalingMode::Measured => self.measure(autoscaler, &scale).await,
             ScalingMode::Paused | ScalingMode::Bounded { .. } => Ok(Measurement::default()),
@@ -139,8 +141,8 @@ impl HorizontalController {
         };
         let now = Now::read();
         let change = {
-            let mut known = self.known.lock();
-            let history = known.histories.entry(key.clone()).or_default();
+            let mut state = self.cache.lock();
+            let history = state.histories.entry(key.clone()).or_default();
             plan(&seen, self.settings, history, report, now)
         };
         let Some(Rescale { replicas, why }) = change else {
@@ -158,7 +160,7 @@ impl HorizontalController {
                 tracing::info!(from = before, to = replicas, why, "scaled");
                 report.scaled(replicas, &why);
                 if let (Some(behavior), Some(history)) =
-                    (&spec(autoscaler).behavior, self.known.lock().histories.get_mut(&key))
+                    (&spec(autoscaler).behavior, self.cache.lock().histories.get_mut(&key))
                 {
                     history.record_scale_event(behavior, before, replicas, now.monotonic);
                 }
@@ -176,13 +178,13 @@ impl HorizontalController {
         selection::check_metric_count(spec(autoscaler).metrics.as_ref().map_or(0, Vec::len))?;
         let pods = select_pods(&self.caches.pods, &key.namespace, &selector);
         {
-            let mut known = self.known.lock();
-            known.selectors.insert(key.clone(), selector.clone());
-            let neighbours = known
+            let mut state = self.cache.lock();
+            state.selectors.insert(key.clone(), selector.clone());
+            let other_selectors = state
                 .selectors
                 .iter()
                 .filter(|(other, _)| other.namespace == key.namespace);
-            selection::check_unambiguous(text, &pods, neighbours)?;
+            selection::check_unambiguous(text, &pods, other_selectors)?;
         }
         let metrics = spec(autoscaler).metrics.as_deref().unwrap_or_default();
         let answers = self.sources.fetch_all(metrics, &key.namespace, &selector).await;

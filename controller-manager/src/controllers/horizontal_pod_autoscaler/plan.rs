@@ -29,7 +29,7 @@ pub struct AutoscalerSettings {
     pub tolerance: f64,
     /// The default scale-down stabilization window.
     pub downscale_stabilization: Duration,
-    pub youth: StartupPeriods,
+    pub startup: StartupPeriods,
 }
 
 /// What can be decided without metrics.
@@ -110,7 +110,8 @@ pub(crate) fn plan(
     now: Now,
 ) -> Option<Rescale> {
     let autoscaler = seen.autoscaler;
-    let (spec, current) = (spec(autoscaler), current_replicas(seen.scale));
+    let spec = spec(autoscaler);
+    let current = current_replicas(seen.scale);
     let message = "the HPA controller was able to get the target's current scale";
     report.set_condition(HpaConditionType::AbleToScale, true, "SucceededGetScale", message);
     history.seed(current, now.monotonic);
@@ -129,13 +130,13 @@ pub(crate) fn plan(
             (Some(Rescale { replicas, why }), Vec::new())
         }
         ScalingMode::Measured => {
-            let (wish, metrics) = best_proposal(seen, settings, report, now.wall);
-            let Some(wish) = wish else {
+            let (proposed, metrics) = best_proposal(seen, settings, report, now.wall);
+            let Some(proposed) = proposed else {
                 report.set_observed(autoscaler, current, metrics);
                 return None;
             };
             (
-                limit(spec, wish, current, settings, history, report, now.monotonic),
+                limit(spec, proposed, current, settings, history, report, now.monotonic),
                 metrics,
             )
         }
@@ -162,7 +163,8 @@ fn best_proposal(
             return (None, Vec::new());
         }
     };
-    let (spec, current) = (spec(seen.autoscaler), current_replicas(seen.scale));
+    let spec = spec(seen.autoscaler);
+    let current = current_replicas(seen.scale);
     let specs = spec.metrics.as_deref().unwrap_or_default();
     let target = ScaleTarget {
         pods: &measurement.pods,
@@ -170,12 +172,14 @@ fn best_proposal(
         wanted: current,
         present: seen.scale.status.as_ref().map_or(0, |status| status.replicas),
         tolerances: tolerances(spec, settings.tolerance),
-        youth: settings.youth,
+        startup: settings.startup,
         now,
     };
-    let (mut best, mut faults, mut statuses) = (None::<ReplicaProposal>, Vec::<MetricError>::new(), Vec::new());
-    for (metric, answer) in specs.iter().zip(&measurement.answers) {
-        match propose(metric, answer, &target, seen.autoscaler.namespace()) {
+    let mut best = None::<ReplicaProposal>;
+    let mut faults = Vec::<MetricError>::new();
+    let mut statuses = Vec::new();
+    for (metric, metric_result) in specs.iter().zip(&measurement.answers) {
+        match propose(metric, metric_result, &target, seen.autoscaler.namespace()) {
             Ok(proposal) => {
                 statuses.push(proposal.status.clone());
                 if best.as_ref().is_none_or(|best| proposal.replicas > best.replicas) {
@@ -194,7 +198,9 @@ fn best_proposal(
     if let Some(first) = faults.first().filter(|_| shrinks) {
         let message = format!("the HPA was unable to compute the replica count: {}", first.why);
         report.set_condition(HpaConditionType::ScalingActive, false, first.reason, message);
-        let (invalid, all, first) = (faults.len(), specs.len(), &first.error);
+        let invalid = faults.len();
+        let all = specs.len();
+        let first = &first.error;
         let message = format!("invalid metrics ({invalid} invalid out of {all}), first error is: {first}");
         report.warn("FailedComputeMetricsReplicas", message);
         return (None, statuses);
@@ -224,7 +230,7 @@ fn tolerances(spec: &HorizontalPodAutoscalerSpec, general: f64) -> Tolerances {
 /// Applies stabilization and limits to a proposal.
 fn limit(
     spec: &HorizontalPodAutoscalerSpec,
-    wish: ReplicaProposal,
+    proposed: ReplicaProposal,
     current: i32,
     settings: AutoscalerSettings,
     history: &mut ScalingHistory,
@@ -232,14 +238,14 @@ fn limit(
     now: Instant,
 ) -> Option<Rescale> {
     let range = ReplicaBounds {
-        least: min_replicas(spec),
-        most: spec.max_replicas,
+        min: min_replicas(spec),
+        max: spec.max_replicas,
         current,
     };
     let window = settings.downscale_stabilization;
     let limited = match &spec.behavior {
-        Some(behavior) => history.limit_with_behavior(behavior, wish.replicas, range, window, now),
-        None => history.limit(wish.replicas, range, window, now),
+        Some(behavior) => history.limit_with_behavior(behavior, proposed.replicas, range, window, now),
+        None => history.limit(proposed.replicas, range, window, now),
     };
     let ready = ("ReadyForNewScale", "recommended size matches current size");
     let (reason, message) = limited
@@ -253,8 +259,8 @@ fn limit(
         reason,
         message,
     );
-    let why = match wish.replicas.cmp(&current) {
-        Ordering::Greater => format!("{} above target", wish.metric),
+    let why = match proposed.replicas.cmp(&current) {
+        Ordering::Greater => format!("{} above target", proposed.metric),
         Ordering::Less => "All metrics below target".to_owned(),
         Ordering::Equal => "recent recommendations were higher".to_owned(),
     };

@@ -125,7 +125,7 @@ fn node_addresses(nodes: &[Arc<Node>]) -> impl Iterator<Item = IpAddr> {
     addresses.filter_map(|address| address.address.parse().ok())
 }
 
-/// `unavailable_addresses` has all other addresses in the cluster, as computed by [`unavailable_addresses`].
+/// `taken` has all other addresses in the cluster, as computed by [`unavailable_addresses`].
 pub(crate) fn plan(
     service: &Service,
     settings: &LoadBalancerSettings,
@@ -263,7 +263,8 @@ fn frees_pool_address(event: &Event<Service>, settings: impl FnOnce() -> LoadBal
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("service-lb");
-    let (changed, late) = (queue.clone(), setup.informers.services.lazy_cache());
+    let changed = queue.clone();
+    let late = setup.informers.services.lazy_cache();
     let config_maps = setup.informers.load_balancing.lazy_cache();
     setup.informers.services.on_event(move |event| {
         let service = event.object();
@@ -283,7 +284,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
                 .for_each(|other| changed.add(other.key()));
         }
     });
-    let (all, late) = (queue.clone(), setup.informers.services.lazy_cache());
+    let all = queue.clone();
+    let late = setup.informers.services.lazy_cache();
     setup.informers.load_balancing.on_event(move |_| {
         let concerned = |service: &Arc<Service>| wants_load_balancer(service) || has_pool_address(service);
         late.list()
@@ -291,7 +293,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             .filter(concerned)
             .for_each(|service| all.add_urgent(service.key()));
     });
-    let (client, events) = (setup.client.clone(), setup.events("service-controller"));
+    let client = setup.client.clone();
+    let events = setup.events("service-controller");
     // One worker, so that no two Services get the same address.
     setup.run("service-lb", queue, 1, move |caches| {
         let assigner = Arc::new(ServiceLbController { client, events, caches });
@@ -344,23 +347,23 @@ impl ServiceLbController {
         let Some(service) = services.iter().find(|service| service.key() == key) else {
             return Ok(Action::Done);
         };
-        let tell = |kind, reason, message: &str| self.events.event(&**service, kind, reason, message);
-        let doing = || format!("update the status of Service {key}");
+        let record_event = |kind, reason, message: &str| self.events.event(&**service, kind, reason, message);
+        let operation = || format!("update the status of Service {key}");
         match self.plan(service, &services) {
             None => {}
             Some(LoadBalancerChange::Wait(why)) => {
                 let message = format!("Error syncing load balancer: {why}");
-                tell(EventType::Warning, "SyncLoadBalancerFailed", &message);
+                record_event(EventType::Warning, "SyncLoadBalancerFailed", &message);
             }
             Some(LoadBalancerChange::Assign(written)) => {
-                tell(EventType::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
-                api.update_status(&written).await.map_err(Error::client(doing()))?;
-                tell(EventType::Normal, "EnsuredLoadBalancer", "Ensured load balancer");
+                record_event(EventType::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
+                api.update_status(&written).await.map_err(Error::client(operation()))?;
+                record_event(EventType::Normal, "EnsuredLoadBalancer", "Ensured load balancer");
             }
             Some(LoadBalancerChange::Release(written)) => {
-                tell(EventType::Normal, "DeletingLoadBalancer", "Deleting load balancer");
-                api.update_status(&written).await.map_err(Error::client(doing()))?;
-                tell(EventType::Normal, "DeletedLoadBalancer", "Deleted load balancer");
+                record_event(EventType::Normal, "DeletingLoadBalancer", "Deleting load balancer");
+                api.update_status(&written).await.map_err(Error::client(operation()))?;
+                record_event(EventType::Normal, "DeletedLoadBalancer", "Deleted load balancer");
             }
         }
         Ok(Action::Done)

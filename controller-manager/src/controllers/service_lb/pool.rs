@@ -38,7 +38,8 @@ fn parse_range(text: &str) -> Result<AddressRange, String> {
     {
         // Probably copied from `ip address`. The whole network would include the router's and the nodes' own
         // addresses.
-        let (one, all) = (network.addr(), network.trunc());
+        let one = network.addr();
+        let all = network.trunc();
         return Err(format!(
             "{text} is ambiguous: specify either the address {one} or the network {all}"
         ));
@@ -95,7 +96,8 @@ impl AddressPool {
     pub(crate) fn link_boundaries(&self, nodes: &[IpAddr]) -> Vec<IpAddr> {
         let mut boundaries = Vec::new();
         for range in self.0.iter().filter(|range| range.is_network) {
-            let (first, last) = (*range.numbers.start(), *range.numbers.end());
+            let first = *range.numbers.start();
+            let last = *range.numbers.end();
             // IPv6 has no broadcast address, and its first address is the routers' anycast address.
             let broadcast = (!range.is_ipv6).then_some((last, last.trailing_ones()));
             for (end, host_bits) in [(first, first.trailing_zeros())].into_iter().chain(broadcast) {
@@ -127,13 +129,16 @@ mod tests {
             .parse()
             .unwrap();
         let mut taken = BTreeSet::new();
-        let mut given = Vec::new();
+        let mut assigned = Vec::new();
         while let Some(address) = pool.first_free(false, &taken) {
             assert!(pool.contains(address));
             taken.insert(address);
-            given.push(address.to_string());
+            assigned.push(address.to_string());
         }
-        assert_eq!(given, ["10.0.0.9", "10.0.0.200", "10.0.0.201", "10.1.0.0", "10.1.0.1"]);
+        assert_eq!(
+            assigned,
+            ["10.0.0.9", "10.0.0.200", "10.0.0.201", "10.1.0.0", "10.1.0.1"]
+        );
         assert_eq!(pool.first_free(true, &taken), "fd00::".parse().ok());
         assert!(!pool.contains([10, 0, 0, 202].into()));
     }

@@ -147,7 +147,8 @@ impl ApiClient {
             .into_iter()
             .find(|file| directory.join(file).with_extension("crt").exists());
         let file = files.unwrap_or("admin");
-        let (certificate, key) = (read(&format!("{file}.crt"))?, read(&format!("{file}.key"))?);
+        let certificate = read(&format!("{file}.crt"))?;
+        let key = read(&format!("{file}.key"))?;
         Self::new(
             servers,
             &read("ca.crt")?,
@@ -257,7 +258,7 @@ impl ApiClient {
     pub async fn delete(&self, path: &str) -> Result<bool> {
         match self.call(Method::DELETE, path, None).await {
             Err(error) if is_not_found(&error) => Ok(false),
-            answer => answer.map(|_| true),
+            result => result.map(|_| true),
         }
     }
 

@@ -21,6 +21,7 @@ use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use nix::sys::signal::{SigSet, Signal};
 use serde_json::json;
+use subtle::ConstantTimeEq as _;
 use tokio::net::TcpListener;
 
 use crate::cluster::api::{ApiClient, Body, full_body};
@@ -169,9 +170,9 @@ async fn serve(listener: TcpListener, proxy: Arc<ConsoleProxy>) -> Result<()> {
 #[derive(Debug, PartialEq, Eq)]
 enum ConsoleCaller {
     /// The page with the session token.
-    Known,
+    Authenticated,
     /// Unauthenticated: may load static files and log in.
-    Anybody,
+    Anonymous,
     /// A cross-origin page, or a request with an unexpected `Host`.
     Foreign,
 }
@@ -198,10 +199,11 @@ impl ConsoleProxy {
         let of_socket = shown
             .next()
             .and_then(|text| String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok());
-        let is_known = |token: &str| constant_time_eq(token, &self.token);
-        match bearer.is_some_and(is_known) || of_socket.is_some_and(|token| is_known(&token)) {
-            true => ConsoleCaller::Known,
-            false => ConsoleCaller::Anybody,
+        let is_known = |token: &str| bool::from(token.as_bytes().ct_eq(self.token.as_bytes()));
+        if bearer.is_some_and(is_known) || of_socket.is_some_and(|token| is_known(&token)) {
+            ConsoleCaller::Authenticated
+        } else {
+            ConsoleCaller::Anonymous
         }
     }
 
@@ -210,7 +212,7 @@ impl ConsoleProxy {
         match decide_action(&caller, request.method(), request.uri().path()) {
             ProxyAction::Refuse(code, why) => error_response(code, why),
             ProxyAction::LogIn => self.log_in(request).await,
-            ProxyAction::PassOn => match self.forward(request).await {
+            ProxyAction::Forward => match self.forward(request).await {
                 Ok(response) => response,
                 Err(error) => error_response(StatusCode::BAD_GATEWAY, &format!("{error:#}")),
             },
@@ -220,11 +222,11 @@ impl ConsoleProxy {
     /// Exchanges the one-time code for the session token and the namespace of the kubeconfig's context.
     async fn log_in(&self, request: Request<Incoming>) -> Response<Body> {
         let body = Limited::new(request.into_body(), 1000).collect().await;
-        let given = body.map(|body| body.to_bytes()).unwrap_or_default();
+        let presented = body.map(|body| body.to_bytes()).unwrap_or_default();
         let mut code = self.code.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let is_right = code
             .as_ref()
-            .is_some_and(|code| constant_time_eq(&String::from_utf8_lossy(&given), code));
+            .is_some_and(|code| presented.ct_eq(code.as_bytes()).into());
         if !is_right {
             return error_response(StatusCode::FORBIDDEN, "this link is invalid or has already been used");
         }
@@ -266,7 +268,8 @@ impl ConsoleProxy {
             let server = hyper::upgrade::on(&mut response);
             daemon::spawn(async move {
                 if let (Ok(browser), Ok(server)) = tokio::join!(browser, server) {
-                    let (mut browser, mut server) = (TokioIo::new(browser), TokioIo::new(server));
+                    let mut browser = TokioIo::new(browser);
+                    let mut server = TokioIo::new(server);
                     // Ends when either side closes.
                     let _ = tokio::io::copy_bidirectional(&mut browser, &mut server).await;
                 }
@@ -281,35 +284,30 @@ enum ProxyAction {
     Refuse(StatusCode, &'static str),
     LogIn,
     /// Forward to an API server as the kubeconfig's user.
-    PassOn,
+    Forward,
 }
 
 fn decide_action(caller: &ConsoleCaller, method: &Method, path: &str) -> ProxyAction {
     let is_open = path.starts_with("/console/") && path != "/console/pages";
     match caller {
-        _ if path.starts_with(POD_PAGES_PREFIX) => ProxyAction::PassOn,
+        _ if path.starts_with(POD_PAGES_PREFIX) => ProxyAction::Forward,
         ConsoleCaller::Foreign => ProxyAction::Refuse(
             StatusCode::FORBIDDEN,
             "only the console's own page may use this address",
         ),
-        ConsoleCaller::Anybody if path == "/console/session" && method == Method::POST => ProxyAction::LogIn,
-        ConsoleCaller::Anybody if !is_open => ProxyAction::Refuse(
+        ConsoleCaller::Anonymous if path == "/console/session" && method == Method::POST => ProxyAction::LogIn,
+        ConsoleCaller::Anonymous if !is_open => ProxyAction::Refuse(
             StatusCode::UNAUTHORIZED,
             "open the link printed by `keelson console` to sign in",
         ),
-        _ => ProxyAction::PassOn,
+        _ => ProxyAction::Forward,
     }
-}
-
-/// Compares in constant time.
-fn constant_time_eq(one: &str, other: &str) -> bool {
-    let differences = one.bytes().zip(other.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
-    one.len() == other.len() && differences == 0
 }
 
 /// Extracts the `Accept` header from a WebSocket's query string.
 fn extract_accept(uri: &Uri) -> Result<(Uri, Option<HeaderValue>)> {
-    let (mut kept, mut accept) = (Vec::new(), None);
+    let mut kept = Vec::new();
+    let mut accept = None;
     for pair in uri
         .query()
         .unwrap_or_default()
@@ -321,9 +319,10 @@ fn extract_accept(uri: &Uri) -> Result<(Uri, Option<HeaderValue>)> {
             _ => kept.push(pair),
         }
     }
-    let query = match kept.is_empty() {
-        true => String::new(),
-        false => format!("?{}", kept.join("&")),
+    let query = if kept.is_empty() {
+        String::new()
+    } else {
+        format!("?{}", kept.join("&"))
     };
     let accept = accept.map(|value| HeaderValue::from_bytes(&value)).transpose()?;
     Ok((format!("{}{query}", uri.path()).parse()?, accept))
@@ -376,17 +375,17 @@ mod tests {
         for (headers, expected) in [
             (
                 &[("host", "127.0.0.1:8"), ("authorization", "Bearer token")][..],
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
             ),
             (
                 &[("host", "localhost:8"), ("sec-websocket-protocol", &socket)],
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
             ),
             (
                 &[("host", "127.0.0.1:8"), ("authorization", "Bearer tokem")],
-                ConsoleCaller::Anybody,
+                ConsoleCaller::Anonymous,
             ),
-            (&[("host", "127.0.0.1:8")], ConsoleCaller::Anybody),
+            (&[("host", "127.0.0.1:8")], ConsoleCaller::Anonymous),
             (
                 &[("host", "evil.example:8"), ("authorization", "Bearer token")],
                 ConsoleCaller::Foreign,
@@ -405,7 +404,7 @@ mod tests {
                     ("origin", "http://127.0.0.1:8"),
                     ("authorization", "Bearer token"),
                 ],
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
             ),
         ] {
             let headers: HeaderMap = headers
@@ -421,39 +420,39 @@ mod tests {
         let refused = |step: &ProxyAction| matches!(step, ProxyAction::Refuse(..));
         for (caller, method, path, expected) in [
             (
-                ConsoleCaller::Anybody,
+                ConsoleCaller::Anonymous,
                 Method::GET,
                 "/console/main.js",
-                Some(ProxyAction::PassOn),
+                Some(ProxyAction::Forward),
             ),
             (
-                ConsoleCaller::Anybody,
+                ConsoleCaller::Anonymous,
                 Method::POST,
                 "/console/session",
                 Some(ProxyAction::LogIn),
             ),
-            (ConsoleCaller::Anybody, Method::POST, "/console/pages", None),
+            (ConsoleCaller::Anonymous, Method::POST, "/console/pages", None),
             (ConsoleCaller::Foreign, Method::POST, "/console/pages", None),
             (
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
                 Method::POST,
                 "/console/pages",
-                Some(ProxyAction::PassOn),
+                Some(ProxyAction::Forward),
             ),
             (
                 ConsoleCaller::Foreign,
                 Method::GET,
                 "/console/page/sealed/",
-                Some(ProxyAction::PassOn),
+                Some(ProxyAction::Forward),
             ),
-            (ConsoleCaller::Anybody, Method::GET, "/api/v1/pods", None),
-            (ConsoleCaller::Anybody, Method::GET, "/console-api/problems", None),
+            (ConsoleCaller::Anonymous, Method::GET, "/api/v1/pods", None),
+            (ConsoleCaller::Anonymous, Method::GET, "/console-api/problems", None),
             (ConsoleCaller::Foreign, Method::GET, "/console/", None),
             (
-                ConsoleCaller::Known,
+                ConsoleCaller::Authenticated,
                 Method::GET,
                 "/api/v1/pods",
-                Some(ProxyAction::PassOn),
+                Some(ProxyAction::Forward),
             ),
         ] {
             let found = decide_action(&caller, &method, path);

@@ -84,7 +84,8 @@ impl ConfigFlags {
     /// The revision to install, and its configuration with the sealed keys that remain to be stored. `None` leaves a
     /// node from an earlier release as it is.
     pub fn revision(&self) -> Result<(Option<Revision>, ClusterConfig)> {
-        let (has_flags, has_data) = (*self != Self::default(), host_state::has_data(Path::new("/")));
+        let has_flags = *self != Self::default();
+        let has_data = host_state::has_data(Path::new("/"));
         let applied = files::applied()?;
         if is_new_cluster() {
             let config = match applied {
@@ -110,13 +111,13 @@ impl ConfigFlags {
         }
         if has_flags {
             let running = config::local_revision()?.config;
-            let given = self.load(Some(&running), true)?;
-            if given.has_sealed_keys() {
+            let provided = self.load(Some(&running), true)?;
+            if provided.has_sealed_keys() {
                 output::line(
                     "the cluster keeps its `backup`, `fencing` and `manifests`; change them with `keelson config apply`",
                 );
             }
-            let changes = diff::lines(&running, &given.without_sealed_keys());
+            let changes = diff::lines(&running, &provided.without_sealed_keys());
             ensure!(
                 changes.is_empty(),
                 "this host is already part of a cluster; make these changes with `keelson config apply`:\n{}",
@@ -162,12 +163,13 @@ pub async fn finish(api: &ApiClient, revision: &Revision, config: &ClusterConfig
 
 /// Completes the node's name and address from an earlier setup, the configuration's hosts, or the host itself.
 pub fn identity(name: Option<String>, address: Option<IpAddr>, config: &ClusterConfig) -> Result<(String, IpAddr)> {
-    let (own, present) = (host::addresses()?, this_node());
+    let own = host::addresses()?;
+    let present = this_node();
     let listed = config.hosts.iter().find(|host| own.contains(&host.address));
-    let known = present
+    let recorded = present
         .map(|node| (node.name, node.address))
         .or(listed.map(|host| (host.name.clone(), host.address)));
-    let (known_name, known_address) = known.unzip();
+    let (known_name, known_address) = recorded.unzip();
     let name = name.or(known_name).map_or_else(token_join::host_name, Ok)?;
     let is_ipv6 = config.primary_service_cidr().addr().is_ipv6();
     let address = address

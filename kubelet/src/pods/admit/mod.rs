@@ -54,7 +54,7 @@ pub(crate) struct AdmissionContext<'a> {
     pub features: &'a RuntimeFeatures,
     pub pressures: &'a BTreeSet<PressureCondition>,
     /// Whether the node is shutting down.
-    pub ends: bool,
+    pub is_shutting_down: bool,
     /// Whether the kernel has AppArmor.
     pub apparmor: bool,
     /// Sysctls that pods may set in addition to the safe ones: names, or patterns ending in `*`.
@@ -67,7 +67,7 @@ pub(crate) fn admit<'a>(
     others: impl IntoIterator<Item = &'a Pod>,
     offer: &AdmissionContext<'_>,
 ) -> Result<(), AdmissionRejection> {
-    if offer.ends {
+    if offer.is_shutting_down {
         let message = "Pod was rejected as the node is shutting down.";
         return Err(AdmissionRejection::new(shutdown::REJECTED_REASON, message));
     }
@@ -115,12 +115,12 @@ fn check_declared_features(pod: &Pod) -> Result<(), AdmissionRejection> {
     }
 }
 
-fn check_apparmor(pod: &Pod, there: bool) -> Result<(), AdmissionRejection> {
+fn check_apparmor(pod: &Pod, is_enabled: bool) -> Result<(), AdmissionRejection> {
     let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     let of_pod = of_pod.and_then(|context| context.app_armor_profile.as_ref());
     let own =
         all_containers(pod).filter_map(|container| container.security_context.as_ref()?.app_armor_profile.as_ref());
-    match !there && own.chain(of_pod).any(|profile| profile.type_ != "Unconfined") {
+    match !is_enabled && own.chain(of_pod).any(|profile| profile.type_ != "Unconfined") {
         true => Err(AdmissionRejection::new(
             "AppArmor",
             "Cannot enforce AppArmor: AppArmor is not enabled on the host",

@@ -1,7 +1,6 @@
 //! The plugin watcher for CSI drivers, DRA drivers and device plugins: queries each socket in `plugins_registry`, and
 //! keeps the plugin registered while its socket exists.
 
-use super::wire::{Empty, NodeGetCapabilitiesResponse, NodeGetInfoResponse, PluginInfo, RegistrationStatus, method};
 use crate::cluster::{ClusterApi, ClusterApiError};
 use crate::devices::DeviceManager;
 use crate::dra::DraManager;
@@ -13,6 +12,13 @@ use api::storage::v1::{CSIDriverSpec, CSINodeDriver, VolumeNodeResources};
 use daemon::failure_log::FailureLog;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
+use kubelet_proto::csi::{
+    NodeGetCapabilitiesRequest, NodeGetCapabilitiesResponse, NodeGetInfoRequest, NodeGetInfoResponse, method,
+    node_service_capability,
+};
+use kubelet_proto::plugin_registration::method::{GET_INFO, NOTIFY_REGISTRATION_STATUS};
+use kubelet_proto::plugin_registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -38,15 +44,14 @@ const DEVICE_PLUGIN_TYPE: &str = "DevicePlugin";
 #[derive(Clone, Debug)]
 pub(super) struct RegisteredCsiDriver {
     pub socket: PluginClient,
-    /// Values from `wire::capability`.
-    pub capabilities: BTreeSet<i32>,
+    pub capabilities: BTreeSet<NodeCapability>,
     info: NodeGetInfoResponse,
     /// When to check whether its volume limit is due for an update.
     update_at: Instant,
 }
 
 impl RegisteredCsiDriver {
-    pub(super) fn has_capability(&self, capability: i32) -> bool {
+    pub(super) fn has_capability(&self, capability: NodeCapability) -> bool {
         self.capabilities.contains(&capability)
     }
 }
@@ -82,73 +87,88 @@ impl CsiDriverRegistry {
         (claims, devices): (&DraManager, &Arc<DeviceManager>),
         stop: CancellationToken,
     ) {
-        let trouble = FailureLog::new("register a plugin", "see the log of the plugin's pod");
-        let (mut met, mut told) = (BTreeMap::new(), None);
+        let failure_log = FailureLog::new("register a plugin", "see the log of the plugin's pod");
+        let mut registrations = BTreeMap::new();
+        let mut published = None;
         // CSI drivers are notified once the CSINode lists them.
         let mut waiting = Vec::new();
-        let (mut withdrawals, mut announcements) = (WritePacer::default(), WritePacer::default());
+        let mut withdrawals = WritePacer::default();
+        let mut announcements = WritePacer::default();
         let mut wipes = SliceWipeSchedule::new(Instant::now());
         // Concurrent, so that a socket that does not respond delays no other plugin.
-        let (mut attempts, mut attempted) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut attempted = BTreeSet::new();
         let handlers = (claims, devices, &stop);
-        let attempt = |place: PluginSocketId| async move {
-            let registration = self.register_plugin(&place.0, handlers);
+        let attempt = |socket_id: PluginSocketId| async move {
+            let registration = self.register_plugin(&socket_id.0, handlers);
             let outcome = tokio::time::timeout(REGISTRATION_TIMEOUT, registration).await;
             (
-                place,
+                socket_id,
                 outcome.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))),
             )
         };
         while !stop.is_cancelled() {
-            let there = sockets(directory);
-            met.retain(|place, _| there.contains(place));
-            let new = there
+            let present = sockets(directory);
+            registrations.retain(|socket_id, _| present.contains(socket_id));
+            let new = present
                 .into_iter()
-                .filter(|place| !met.contains_key(place) && attempted.insert(place.clone()));
+                .filter(|socket_id| !registrations.contains_key(socket_id) && attempted.insert(socket_id.clone()));
             attempts.extend(new.map(attempt));
-            let (next_poll, mut failed) = (tokio::time::Instant::now() + POLL_INTERVAL, false);
-            while let Ok(Some((place, outcome))) = tokio::time::timeout_at(next_poll, attempts.next()).await {
-                attempted.remove(&place);
+            let next_poll = tokio::time::Instant::now() + POLL_INTERVAL;
+            let mut failed = false;
+            while let Ok(Some((socket_id, outcome))) = tokio::time::timeout_at(next_poll, attempts.next()).await {
+                attempted.remove(&socket_id);
                 match outcome {
                     Ok(outcome) => {
                         if let RegistrationOutcome::Driver(_, socket) = &outcome {
                             waiting.push(socket.clone());
                         }
-                        met.insert(place, outcome);
+                        registrations.insert(socket_id, outcome);
                     }
                     Err(status) => {
                         failed = true;
-                        trouble.failed(&format!("{}: {}", place.0.display(), status.message()));
+                        failure_log.failed(&format!("{}: {}", socket_id.0.display(), status.message()));
                     }
                 }
             }
             self.update_volume_limits(cluster).await;
-            let all = self.prune(&met);
+            let all = self.prune(&registrations);
             if let Some(kept) = wipes.observe(claims.reachable_drivers(), Instant::now()) {
-                match paced_write(&mut withdrawals, &trouble, cluster.delete_stale_resource_slices(&kept)).await {
-                    true => wipes.record_deletion(),
-                    false => failed = true,
+                if paced_write(
+                    &mut withdrawals,
+                    &failure_log,
+                    cluster.delete_stale_resource_slices(&kept),
+                )
+                .await
+                {
+                    wipes.record_deletion()
+                } else {
+                    failed = true
                 }
             }
             // After a restart, the CSINode keeps its drivers until the first one has registered.
-            if told.as_ref().map_or(!all.is_empty(), |told| *told != all) {
+            if published
+                .as_ref()
+                .map_or(!all.is_empty(), |published| *published != all)
+            {
                 let labels = self.topology_labels();
-                match paced_write(
+                if paced_write(
                     &mut announcements,
-                    &trouble,
+                    &failure_log,
                     cluster.publish_csi_drivers(all.clone(), labels),
                 )
                 .await
                 {
-                    true => told = Some(all.clone()),
-                    false => failed = true,
+                    published = Some(all.clone())
+                } else {
+                    failed = true
                 }
             }
-            if told.as_ref() == Some(&all) {
+            if published.as_ref() == Some(&all) {
                 waiting.drain(..).for_each(|socket| notify(&socket, String::new()));
             }
             if !failed && attempts.is_empty() {
-                trouble.succeeded();
+                failure_log.succeeded();
             }
             let pause = tokio::time::sleep_until(next_poll);
             stop.run_until_cancelled(pause).await;
@@ -162,7 +182,7 @@ impl CsiDriverRegistry {
         (claims, devices, stop): (&DraManager, &Arc<DeviceManager>, &CancellationToken),
     ) -> Result<RegistrationOutcome, Status> {
         let socket = PluginClient::new(path)?;
-        let info: PluginInfo = socket.call(method::GET_INFO, Empty {}).await?;
+        let info: PluginInfo = socket.call(GET_INFO, InfoRequest {}).await?;
         if let Some(problem) = rejection_reason(&info) {
             tracing::warn!(socket = %path.display(), problem, "rejected plugin registration");
             notify(&socket, problem);
@@ -172,21 +192,21 @@ impl CsiDriverRegistry {
             "" => socket.clone(),
             endpoint => PluginClient::new(Path::new(endpoint.trim_start_matches("unix://")))?,
         };
-        let taken = match info.kind.as_str() {
+        let taken = match info.r#type.as_str() {
             DRA_PLUGIN_TYPE => claims
-                .register(&info.name, driver.clone(), &info.versions)
+                .register(&info.name, driver.clone(), &info.supported_versions)
                 .map(|instance| RegistrationOutcome::Devices { _instance: instance }),
             DEVICE_PLUGIN_TYPE => devices
-                .register_discovered(&info.name, driver.clone(), &info.versions, stop)
+                .register_discovered(&info.name, driver.clone(), &info.supported_versions, stop)
                 .await?
                 .map(|()| RegistrationOutcome::Plugin),
             _ => Ok(RegistrationOutcome::Refused),
         };
         match taken {
             Ok(RegistrationOutcome::Refused) => {}
-            Ok(met) => {
+            Ok(outcome) => {
                 notify(&socket, String::new());
-                return Ok(met);
+                return Ok(outcome);
             }
             Err(problem) => {
                 tracing::warn!(socket = %path.display(), problem, "rejected plugin registration");
@@ -194,16 +214,23 @@ impl CsiDriverRegistry {
                 return Ok(RegistrationOutcome::Refused);
             }
         }
-        let capabilities: NodeGetCapabilitiesResponse = driver.call(method::CAPABILITIES, Empty {}).await?;
-        let node: NodeGetInfoResponse = driver.call(method::NODE_INFO, Empty {}).await?;
+        let capabilities: NodeGetCapabilitiesResponse = driver
+            .call(method::NODE_GET_CAPABILITIES, NodeGetCapabilitiesRequest {})
+            .await?;
+        let node: NodeGetInfoResponse = driver.call(method::NODE_GET_INFO, NodeGetInfoRequest {}).await?;
         if node.node_id.is_empty() {
             return Err(Status::invalid_argument("NodeGetInfo returned no node_id"));
         }
         tracing::info!(driver = info.name, "registered CSI driver");
-        let kinds = capabilities.all.iter().filter_map(|one| one.rpc.as_ref());
+        let kinds = capabilities
+            .capabilities
+            .iter()
+            .filter_map(|capability| capability.r#type);
         let driver = RegisteredCsiDriver {
             socket: driver,
-            capabilities: kinds.map(|rpc| rpc.kind).collect(),
+            capabilities: kinds
+                .map(|node_service_capability::Type::Rpc(rpc)| rpc.r#type())
+                .collect(),
             info: node,
             update_at: Instant::now() + MIN_UPDATE_PERIOD,
         };
@@ -226,7 +253,7 @@ impl CsiDriverRegistry {
                 let period = update_period(&cluster.csi_driver(name).await.ok()??.spec)?;
                 let info = driver
                     .socket
-                    .call::<_, NodeGetInfoResponse>(method::NODE_INFO, Empty {})
+                    .call::<_, NodeGetInfoResponse>(method::NODE_GET_INFO, NodeGetInfoRequest {})
                     .await;
                 let info = info.inspect_err(|status| tracing::debug!(%status, name, "cannot update a volume limit"));
                 Some((period, info.ok()))
@@ -235,16 +262,18 @@ impl CsiDriverRegistry {
             let (period, info) = update.unwrap_or((UPDATE_PERIOD_POLL, None));
             if let Some(driver) = self.0.lock().get_mut(name) {
                 driver.update_at = Instant::now() + period;
-                driver.info.max_volumes = info.map_or(driver.info.max_volumes, |info| info.max_volumes);
+                driver.info.max_volumes_per_node =
+                    info.map_or(driver.info.max_volumes_per_node, |info| info.max_volumes_per_node);
             }
         }
     }
 
     /// Removes drivers whose socket is gone, and returns the rest for the CSINode.
-    fn prune(&self, met: &BTreeMap<PluginSocketId, RegistrationOutcome>) -> Vec<CSINodeDriver> {
+    fn prune(&self, registrations: &BTreeMap<PluginSocketId, RegistrationOutcome>) -> Vec<CSINodeDriver> {
         let is_here = |name: &str| {
-            met.values()
-                .any(|met| matches!(met, RegistrationOutcome::Driver(known, _) if known == name))
+            registrations
+                .values()
+                .any(|outcome| matches!(outcome, RegistrationOutcome::Driver(driver_name, _) if driver_name == name))
         };
         let mut all = self.0.lock();
         all.retain(|name, _| is_here(name));
@@ -255,7 +284,9 @@ impl CsiDriverRegistry {
 
     fn topology_labels(&self) -> BTreeMap<String, String> {
         let all = self.0.lock();
-        let topologies = all.values().filter_map(|driver| driver.info.topology.as_ref());
+        let topologies = all
+            .values()
+            .filter_map(|driver| driver.info.accessible_topology.as_ref());
         topologies.flat_map(|topology| topology.segments.clone()).collect()
     }
 }
@@ -270,7 +301,7 @@ pub(super) fn update_period(driver: &CSIDriverSpec) -> Option<Duration> {
 /// Sends a write unless it is being paced. Returns whether it succeeded.
 async fn paced_write(
     pacer: &mut WritePacer,
-    trouble: &FailureLog,
+    failure_log: &FailureLog,
     write: impl Future<Output = Result<(), ClusterApiError>>,
 ) -> bool {
     if pacer.wait(tokio::time::Instant::now()).is_some() {
@@ -278,18 +309,21 @@ async fn paced_write(
     }
     let outcome = write.await;
     pacer.record(outcome.as_ref().copied(), tokio::time::Instant::now());
-    outcome.inspect_err(|error| trouble.failed(error)).is_ok()
+    outcome.inspect_err(|error| failure_log.failed(error)).is_ok()
 }
 
 /// Sends the registration status. A registrar that does not receive it retries.
 fn notify(socket: &PluginClient, error: String) {
     let status = RegistrationStatus {
-        is_registered: error.is_empty(),
+        plugin_registered: error.is_empty(),
         error,
     };
     let socket = socket.clone();
     daemon::spawn(async move {
-        if let Err(status) = socket.call::<_, Empty>(method::NOTIFY, status).await {
+        if let Err(status) = socket
+            .call::<_, RegistrationStatusResponse>(NOTIFY_REGISTRATION_STATUS, status)
+            .await
+        {
             tracing::debug!(%status, "cannot notify a driver of its registration");
         }
     });
@@ -298,22 +332,22 @@ fn notify(socket: &PluginClient, error: String) {
 fn rejection_reason(info: &PluginInfo) -> Option<String> {
     let is_first = |version: &String| version.trim_start_matches('v').split('.').next() == Some("1");
     match () {
-        () if [DRA_PLUGIN_TYPE, DEVICE_PLUGIN_TYPE].contains(&info.kind.as_str()) && !info.name.is_empty() => None,
-        () if ![CSI_PLUGIN_TYPE, DRA_PLUGIN_TYPE, DEVICE_PLUGIN_TYPE].contains(&info.kind.as_str()) => {
-            Some(format!("no handler registered for plugin type: {}", info.kind))
+        () if [DRA_PLUGIN_TYPE, DEVICE_PLUGIN_TYPE].contains(&info.r#type.as_str()) && !info.name.is_empty() => None,
+        () if ![CSI_PLUGIN_TYPE, DRA_PLUGIN_TYPE, DEVICE_PLUGIN_TYPE].contains(&info.r#type.as_str()) => {
+            Some(format!("no handler registered for plugin type: {}", info.r#type))
         }
         () if info.name.is_empty() => Some("the driver has no name".to_owned()),
-        () if !info.versions.iter().any(is_first) => Some(format!(
+        () if !info.supported_versions.iter().any(is_first) => Some(format!(
             "none of the versions {:?} is supported: expected 1.x",
-            info.versions
+            info.supported_versions
         )),
         () => None,
     }
 }
 
 fn to_csi_node_driver(name: &str, info: &NodeGetInfoResponse) -> CSINodeDriver {
-    let topology = info.topology.as_ref().map(|topology| &topology.segments);
-    let count = i32::try_from(info.max_volumes).ok().filter(|count| *count > 0);
+    let topology = info.accessible_topology.as_ref().map(|topology| &topology.segments);
+    let count = i32::try_from(info.max_volumes_per_node).ok().filter(|count| *count > 0);
     CSINodeDriver {
         name: name.to_owned(),
         node_id: info.node_id.clone(),
@@ -336,15 +370,15 @@ fn sockets(directory: &Path) -> BTreeSet<PluginSocketId> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::wire::CsiTopology;
     use super::*;
+    use kubelet_proto::csi::Topology;
 
     #[test]
     fn only_csi_v1_drivers_are_accepted() {
         let info = |kind: &str, name: &str, version: &str| PluginInfo {
-            kind: kind.into(),
+            r#type: kind.into(),
             name: name.into(),
-            versions: vec![version.into()],
+            supported_versions: vec![version.into()],
             ..Default::default()
         };
         for (info, expected) in [
@@ -364,12 +398,12 @@ mod tests {
     #[test]
     fn csi_node_entry_has_limit_and_topology() {
         let segments = [("zone".to_owned(), "a".to_owned())].into();
-        let info = |max_volumes: i64, topology: Option<CsiTopology>| NodeGetInfoResponse {
+        let info = |max_volumes: i64, topology: Option<Topology>| NodeGetInfoResponse {
             node_id: "n".into(),
-            max_volumes,
-            topology,
+            max_volumes_per_node: max_volumes,
+            accessible_topology: topology,
         };
-        let full = to_csi_node_driver("d", &info(7, Some(CsiTopology { segments })));
+        let full = to_csi_node_driver("d", &info(7, Some(Topology { segments })));
         assert_eq!(full.topology_keys, Some(vec!["zone".to_owned()]));
         assert_eq!(full.allocatable.and_then(|allocatable| allocatable.count), Some(7));
         let bare = to_csi_node_driver("d", &info(0, None));

@@ -9,7 +9,6 @@ mod selinux;
 mod spec;
 mod staging;
 mod usage;
-pub mod wire;
 
 use super::local;
 use super::source::PodVolumeSource;
@@ -20,6 +19,12 @@ use crate::isolation::KeyedSemaphore;
 use api::core::v1::{CSIVolumeSource, PersistentVolume, Pod, ServiceAccountTokenProjection};
 use api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use drivers::{CsiDriverRegistry, RegisteredCsiDriver};
+use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
+use kubelet_proto::csi::volume_capability::AccessType;
+use kubelet_proto::csi::{
+    NodePublishVolumeRequest, NodePublishVolumeResponse, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
+    NodeUnpublishVolumeResponse, method,
+};
 use parking_lot::Mutex;
 use predicates::attachment;
 use records::{CsiVolumeRecord, PLUGIN_DIR, STAGING_DIR};
@@ -29,7 +34,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tonic::Status;
-use wire::{Empty, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeTeardownRequest, capability, method};
 
 pub use records::in_use;
 
@@ -107,7 +111,7 @@ impl CsiVolumes {
         }
         let (own, mut others): (Vec<_>, Vec<_>) = records::all(&self.root)
             .into_iter()
-            .partition(|(place, _)| place == directory);
+            .partition(|(volume_dir, _)| volume_dir == directory);
         // The volume of a running pod stays as it is mounted.
         if let Some((_, record)) = own.into_iter().next() {
             return Ok(record.selinux_context);
@@ -121,17 +125,18 @@ impl CsiVolumes {
         let context = selinux::mount_context(pod, &names, &wanted.modes, object)?;
         others.extend(records::staged(&self.root));
         others.retain(|(_, other)| (&other.driver_name, &other.volume_handle) == (&wanted.driver, &wanted.handle));
-        match others.iter().any(|(_, other)| other.selinux_context != context) {
-            true => Err(format!(
+        if others.iter().any(|(_, other)| other.selinux_context != context) {
+            Err(format!(
                 "conflicting SELinux labels of volume {}: another pod on this node has it mounted with a different one. Give the pods the same level, or set seLinuxChangePolicy to Recursive in all of them",
                 wanted.name
-            )),
-            false => Ok(context),
+            ))
+        } else {
+            Ok(context)
         }
     }
 
-    pub(super) fn requires_republish(&self, place: &Path) -> bool {
-        self.published.lock().get(place) == Some(&true)
+    pub(super) fn requires_republish(&self, target: &Path) -> bool {
+        self.published.lock().get(target) == Some(&true)
     }
 
     async fn publish(&self, pod: &Pod, wanted: &CsiVolumeSpec, tokens: &TokenManager) -> Result<PathBuf, VolumeError> {
@@ -148,7 +153,7 @@ impl CsiVolumes {
         }
         let driver = self.driver(&wanted.driver)?;
         let staging = self.staging_path(&wanted.driver, &wanted.handle);
-        let _turn = self.volume_locks.acquire(staging.clone()).await;
+        let _lock = self.volume_locks.acquire(staging.clone()).await;
         // A pod may use one PVC as two volumes.
         if self.published.lock().get(&target) == Some(&false) {
             return Ok(target);
@@ -157,8 +162,10 @@ impl CsiVolumes {
         let mut capability = wanted.capability(&driver, group);
         let context = self.mount_context(pod, wanted, object.as_ref(), &directory);
         let selinux_context = context.map_err(VolumeError::Driver)?;
-        if let Some((mount, context)) = capability.mount.as_mut().zip(selinux_context.as_ref()) {
-            mount.flags.push(format!("context=\"{context}\""));
+        if let Some(AccessType::Mount(mount)) = &mut capability.access_type
+            && let Some(context) = &selinux_context
+        {
+            mount.mount_flags.push(format!("context=\"{context}\""));
         }
         let record = CsiVolumeRecord {
             name: wanted.name.clone(),
@@ -168,22 +175,23 @@ impl CsiVolumes {
             selinux_context,
         };
         // Record it first, or it might never be undone.
-        let noted = directory.clone();
+        let record_dir = directory.clone();
         let pod_record = record.clone();
-        blocking(move || records::write(&noted, &pod_record)).await?;
-        let publish_context = match !wanted.is_ephemeral && attachment::is_attach_required(object.as_ref()) {
-            true => self.publish_context(uid, wanted, object.as_ref()).await?,
-            false => BTreeMap::new(),
+        blocking(move || records::write(&record_dir, &pod_record)).await?;
+        let publish_context = if !wanted.is_ephemeral && attachment::is_attach_required(object.as_ref()) {
+            self.publish_context(uid, wanted, object.as_ref()).await?
+        } else {
+            BTreeMap::new()
         };
-        let is_staged = driver.has_capability(capability::STAGE) && !wanted.is_ephemeral;
+        let is_staged = driver.has_capability(NodeCapability::StageUnstageVolume) && !wanted.is_ephemeral;
         if is_staged && !self.staged.lock().contains(&staging) {
             let request = NodeStageVolumeRequest {
-                volume: wanted.handle.clone(),
+                volume_id: wanted.handle.clone(),
                 publish_context: publish_context.clone(),
-                staging_path: text(&staging),
-                capability: Some(capability.clone()),
+                staging_target_path: text(&staging),
+                volume_capability: Some(capability.clone()),
                 secrets: self.secrets(wanted.stage_secret.as_ref()).await?,
-                context: wanted.attributes.clone(),
+                volume_context: wanted.attributes.clone(),
             };
             self.stage(&driver, request, record).await?;
         }
@@ -192,24 +200,27 @@ impl CsiVolumes {
             && fs_group::has_started(pod)
             && blocking(move || Ok(super::bind::is_mounted(&mount_point).unwrap_or(false))).await?;
         let mut request = NodePublishVolumeRequest {
-            volume: wanted.handle.clone(),
+            volume_id: wanted.handle.clone(),
             publish_context,
-            staging_path: if is_staged { text(&staging) } else { String::new() },
+            staging_target_path: if is_staged { text(&staging) } else { String::new() },
             target_path: text(&target),
-            capability: Some(capability),
-            read_only: wanted.read_only,
+            volume_capability: Some(capability),
+            readonly: wanted.read_only,
             secrets: self.secrets(wanted.publish_secret.as_ref()).await?,
-            context: wanted.attributes.clone(),
+            volume_context: wanted.attributes.clone(),
         };
         if let Some(object) = &object {
             self.add_pod_context(pod, wanted, object, tokens, &mut request).await?;
         }
-        let _: Empty = driver
+        let _: NodePublishVolumeResponse = driver
             .socket
-            .call(method::PUBLISH, request)
+            .call(method::NODE_PUBLISH_VOLUME, request)
             .await
             .map_err(driver_error)?;
-        if !is_in_use && !driver.has_capability(capability::MOUNT_GROUP) && wanted.needs_fs_group(object.as_ref()) {
+        if !is_in_use
+            && !driver.has_capability(NodeCapability::VolumeMountGroup)
+            && wanted.needs_fs_group(object.as_ref())
+        {
             let pod_folder = self.root.join("pods").join(uid);
             fs_group::apply_once(pod, &pod_folder, &wanted.name, &target).await?;
         }
@@ -228,28 +239,28 @@ impl CsiVolumes {
         request: &mut NodePublishVolumeRequest,
     ) -> Result<(), VolumeError> {
         if object.pod_info_on_mount == Some(true) {
-            request.context.extend(pod_info(pod, wanted.is_ephemeral));
+            request.volume_context.extend(pod_info(pod, wanted.is_ephemeral));
         }
         let mut granted = serde_json::Map::new();
-        for asked in object.token_requests.iter().flatten() {
+        for token_request in object.token_requests.iter().flatten() {
             let source = ServiceAccountTokenProjection {
                 user: None,
-                audience: Some(asked.audience.clone()),
-                expiration_seconds: asked.expiration_seconds,
+                audience: Some(token_request.audience.clone()),
+                expiration_seconds: token_request.expiration_seconds,
                 path: String::new(),
             };
             let grant = tokens.get(self.cluster.as_ref(), pod, &source).await?;
             let end = format!("{:.0}", grant.expires_at);
             let status = serde_json::json!({"token": grant.text, "expirationTimestamp": end});
-            granted.insert(asked.audience.clone(), status);
+            granted.insert(token_request.audience.clone(), status);
         }
         if !granted.is_empty() {
-            let place = match object.service_account_token_in_secrets {
+            let destination = match object.service_account_token_in_secrets {
                 Some(true) => &mut request.secrets,
-                _ => &mut request.context,
+                _ => &mut request.volume_context,
             };
             let key = "csi.storage.k8s.io/serviceAccount.tokens";
-            place.insert(key.to_owned(), serde_json::Value::Object(granted).to_string());
+            destination.insert(key.to_owned(), serde_json::Value::Object(granted).to_string());
         }
         Ok(())
     }
@@ -258,25 +269,25 @@ impl CsiVolumes {
     pub(super) async fn release(&self, uid: &str) -> Result<(), VolumeError> {
         self.over_limit.lock().remove(uid);
         let directory = self.csi_directory(uid);
-        for (place, record) in blocking(move || Ok(records::list(&directory))).await? {
+        for (volume_dir, record) in blocking(move || Ok(records::list(&directory))).await? {
             let driver = self.driver(&record.driver_name)?;
             let staging = self.staging_path(&record.driver_name, &record.volume_handle);
-            let _turn = self.volume_locks.acquire(staging.clone()).await;
-            let target = place.join("mount");
-            let request = NodeTeardownRequest {
-                volume: record.volume_handle.clone(),
-                path: text(&target),
+            let _lock = self.volume_locks.acquire(staging.clone()).await;
+            let target = volume_dir.join("mount");
+            let request = NodeUnpublishVolumeRequest {
+                volume_id: record.volume_handle.clone(),
+                target_path: text(&target),
             };
-            let _: Empty = driver
+            let _: NodeUnpublishVolumeResponse = driver
                 .socket
-                .call(method::UNPUBLISH, request)
+                .call(method::NODE_UNPUBLISH_VOLUME, request)
                 .await
                 .map_err(driver_error)?;
             self.published.lock().remove(&target);
-            let is_last = !record.is_ephemeral() && !self.is_used_by_other_pod(&place, &record).await?;
+            let is_last = !record.is_ephemeral() && !self.is_used_by_other_pod(&volume_dir, &record).await?;
             let is_unstaged = is_last && self.unstage_or_defer(&record).await?;
             // The record is needed up to this point.
-            blocking(move || records::remove(&place)).await?;
+            blocking(move || records::remove(&volume_dir)).await?;
             if is_unstaged {
                 self.release_attachment(&record.driver_name, &record.volume_handle)
                     .await?;
@@ -288,10 +299,12 @@ impl CsiVolumes {
     }
 
     async fn is_used_by_other_pod(&self, own: &Path, record: &CsiVolumeRecord) -> Result<bool, VolumeError> {
-        let (root, own, record) = (self.root.clone(), own.to_owned(), record.clone());
+        let root = self.root.clone();
+        let own = own.to_owned();
+        let record = record.clone();
         blocking(move || {
             let mut all = records::all(&root).into_iter();
-            Ok(all.any(|(place, other)| other.is_same_volume(&record) && place != own))
+            Ok(all.any(|(volume_dir, other)| other.is_same_volume(&record) && volume_dir != own))
         })
         .await
     }
@@ -397,14 +410,14 @@ impl CsiVolumes {
 }
 
 /// Whether a path is that of a pod's CSI volume.
-pub(super) fn is_csi_volume_path(place: &Path) -> bool {
-    let directory = place.parent().and_then(Path::parent).and_then(Path::file_name);
+pub(super) fn is_csi_volume_path(target: &Path) -> bool {
+    let directory = target.parent().and_then(Path::parent).and_then(Path::file_name);
     directory.is_some_and(|name| name == PLUGIN_DIR)
 }
 
 /// Whether a volume is mounted with an SELinux context, so that its files cannot be relabeled.
-pub(crate) fn has_mount_context(place: &Path) -> bool {
-    let directory = place.parent().filter(|_| is_csi_volume_path(place));
+pub(crate) fn has_mount_context(target: &Path) -> bool {
+    let directory = target.parent().filter(|_| is_csi_volume_path(target));
     directory
         .and_then(records::read)
         .is_some_and(|record| record.selinux_context.is_some())

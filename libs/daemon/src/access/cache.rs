@@ -53,7 +53,7 @@ impl<K: Eq + Hash + Clone, V: Clone> TtlCache<K, V> {
         (*until > Instant::now()).then(|| value.clone())
     }
 
-    fn put(&self, key: K, value: V, life: Duration) {
+    fn put(&self, key: K, value: V, lifetime: Duration) {
         let now = Instant::now();
         let mut all = self.0.lock();
         if all.len() >= MAX_CACHE_ENTRIES {
@@ -65,39 +65,39 @@ impl<K: Eq + Hash + Clone, V: Clone> TtlCache<K, V> {
             let middle = ends.get(MAX_CACHE_ENTRIES / 2).copied().unwrap_or(now);
             all.retain(|_, (until, _)| *until > middle);
         }
-        all.insert(key, (now + life, value));
+        all.insert(key, (now + lifetime, value));
     }
 }
 
 pub struct CachingReviewer<R> {
     reviewer: R,
-    lives: ReviewCacheTtls,
+    ttls: ReviewCacheTtls,
     /// Keyed by the token's hash, so that tokens are not stored.
     users: TtlCache<[u8; 32], Option<UserInfo>>,
     decisions: TtlCache<(UserInfo, String, AccessTarget), bool>,
-    trouble: FailureLog,
+    failure_log: FailureLog,
 }
 
 impl<R: AccessReviewer> CachingReviewer<R> {
     pub fn new(reviewer: R, lives: ReviewCacheTtls) -> Self {
         Self {
             reviewer,
-            lives,
+            ttls: lives,
             users: TtlCache::new(),
             decisions: TtlCache::new(),
-            trouble: FailureLog::new(
+            failure_log: FailureLog::new(
                 "authenticate and authorize requests",
                 "check that kube-apiserver is running and reachable",
             ),
         }
     }
 
-    fn record_outcome<T>(&self, answer: Result<T, ReviewError>) -> Result<T, ReviewError> {
-        match &answer {
-            Ok(_) => self.trouble.succeeded(),
-            Err(error) => self.trouble.failed(error),
+    fn record_outcome<T>(&self, result: Result<T, ReviewError>) -> Result<T, ReviewError> {
+        match &result {
+            Ok(_) => self.failure_log.succeeded(),
+            Err(error) => self.failure_log.failed(error),
         }
-        answer
+        result
     }
 }
 
@@ -109,12 +109,12 @@ impl<R: AccessReviewer> AccessReviewer for CachingReviewer<R> {
             return Ok(user);
         }
         let user = self.record_outcome(self.reviewer.authenticate(token).await)?;
-        let life = if user.is_some() {
-            self.lives.token
+        let lifetime = if user.is_some() {
+            self.ttls.token
         } else {
             INVALID_TOKEN_TTL
         };
-        self.users.put(key, user.clone(), life);
+        self.users.put(key, user.clone(), lifetime);
         Ok(user)
     }
 
@@ -124,8 +124,8 @@ impl<R: AccessReviewer> AccessReviewer for CachingReviewer<R> {
             return Ok(allowed);
         }
         let allowed = self.record_outcome(self.reviewer.is_allowed(user, verb, target).await)?;
-        let life = if allowed { self.lives.yes } else { self.lives.no };
-        self.decisions.put(key, allowed, life);
+        let lifetime = if allowed { self.ttls.yes } else { self.ttls.no };
+        self.decisions.put(key, allowed, lifetime);
         Ok(allowed)
     }
 }

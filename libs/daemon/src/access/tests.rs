@@ -5,13 +5,13 @@ use super::*;
 /// A cluster in which the token `good` belongs to a scraper that may read metrics, as may the user `monitor`.
 #[derive(Default)]
 struct FakeReviewer {
-    asked: AtomicUsize,
+    reviews: AtomicUsize,
 }
 
 #[async_trait]
 impl AccessReviewer for Arc<FakeReviewer> {
     async fn authenticate(&self, token: &str) -> Result<Option<UserInfo>, ReviewError> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.reviews.fetch_add(1, Ordering::Relaxed);
         if token == "late" {
             return Err("no answer".into());
         }
@@ -22,7 +22,7 @@ impl AccessReviewer for Arc<FakeReviewer> {
     }
 
     async fn is_allowed(&self, user: &UserInfo, verb: &str, target: &AccessTarget) -> Result<bool, ReviewError> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.reviews.fetch_add(1, Ordering::Relaxed);
         if user.name == "unlucky" {
             return Err("no answer".into());
         }
@@ -59,7 +59,7 @@ fn get(token: &str) -> Parts {
 #[tokio::test]
 async fn endpoints_require_rbac_permission() {
     let (access, cluster) = authorizer();
-    let figures = [AccessTarget::Path("/metrics".into())];
+    let metrics = [AccessTarget::Path("/metrics".into())];
     let waiting = [AccessTarget::Path("/debug/pods/team/web".into())];
     let (of_node, pods) = (
         [AccessTarget::OfNode("metrics")],
@@ -67,17 +67,17 @@ async fn endpoints_require_rbac_permission() {
     );
     let nobody = ("", "");
     for (who, token, targets, expected) in [
-        (nobody, "", &figures[..], 401),
-        (nobody, "bad", &figures, 401),
-        (nobody, "late", &figures, 401),
-        (nobody, "good", &figures, 200),
+        (nobody, "", &metrics[..], 401),
+        (nobody, "bad", &metrics, 401),
+        (nobody, "late", &metrics, 401),
+        (nobody, "good", &metrics, 200),
         (nobody, "good", &waiting, 403),
         (nobody, "good", &of_node, 200),
         (nobody, "good", &pods, 403),
-        (("editor", "team"), "", &figures, 403),
-        (("monitor", "team"), "", &figures, 200),
-        (("unlucky", "team"), "", &figures, 500),
-        (("unlucky", "system:monitoring"), "", &figures, 200),
+        (("editor", "team"), "", &metrics, 403),
+        (("monitor", "team"), "", &metrics, 200),
+        (("unlucky", "team"), "", &metrics, 500),
+        (("unlucky", "system:monitoring"), "", &metrics, 200),
         (("editor", "system:monitoring"), "", &waiting, 403),
         (("admin", "system:masters"), "", &waiting, 200),
         (("api-1", "keelson:apiservers"), "", &pods, 200),
@@ -87,11 +87,11 @@ async fn endpoints_require_rbac_permission() {
         let status = outcome.map_or_else(|refusal| refusal.status.as_u16(), |()| 200);
         assert_eq!(status, expected, "{who:?} {token} {targets:?}");
     }
-    let asked = cluster.asked.load(Ordering::Relaxed);
+    let reviews = cluster.reviews.load(Ordering::Relaxed);
     for token in ["good", "bad"] {
-        let _ = access.check(None, &get(token), &figures).await;
+        let _ = access.check(None, &get(token), &metrics).await;
     }
-    assert_eq!(cluster.asked.load(Ordering::Relaxed), asked, "answers are kept");
+    assert_eq!(cluster.reviews.load(Ordering::Relaxed), reviews, "answers are kept");
     for (targets, expected) in [
         (&pods[..], "resource=nodes, subresource(s)=[pods proxy]"),
         (&waiting, "path=/debug/pods/team/web"),
@@ -123,5 +123,5 @@ async fn settings_control_which_requests_are_reviewed() {
     let open = access.with_always_allow(true);
     assert_eq!(open.check(certificate("anyone", "team"), &get(""), &pods).await, Ok(()));
     assert!(open.check(None, &get(""), &pods).await.is_err());
-    assert_eq!(cluster.asked.load(Ordering::Relaxed), 0);
+    assert_eq!(cluster.reviews.load(Ordering::Relaxed), 0);
 }

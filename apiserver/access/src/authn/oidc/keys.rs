@@ -24,10 +24,10 @@ pub(crate) struct RemoteKeySet {
     discovery_url: Option<String>,
     outgoing: Egress,
     roots: TrustRoots,
-    known: ArcSwap<Vec<PublicKey>>,
+    cached: ArcSwap<Vec<PublicKey>>,
     /// Held during a fetch, so that concurrent callers share it.
     last: tokio::sync::Mutex<Option<LastFetch>>,
-    told: FailureLatch,
+    failure_latch: FailureLatch,
 }
 
 struct LastFetch {
@@ -42,9 +42,9 @@ impl RemoteKeySet {
             discovery_url,
             outgoing,
             roots,
-            known: ArcSwap::default(),
+            cached: ArcSwap::default(),
             last: tokio::sync::Mutex::default(),
-            told: FailureLatch::default(),
+            failure_latch: FailureLatch::default(),
         }
     }
 
@@ -55,9 +55,9 @@ impl RemoteKeySet {
 
     /// Copies `other`'s cached keys if issuer and connection settings match.
     pub(crate) fn adopt(&self, other: &Self) {
-        let place = |keys: &Self| (keys.issuer.clone(), keys.discovery_url.clone(), keys.roots.clone());
-        if place(self) == place(other) {
-            self.known.store(other.known.load_full());
+        let source = |keys: &Self| (keys.issuer.clone(), keys.discovery_url.clone(), keys.roots.clone());
+        if source(self) == source(other) {
+            self.cached.store(other.cached.load_full());
         }
     }
 
@@ -67,20 +67,20 @@ impl RemoteKeySet {
     ///
     /// No key matches, or the keys cannot be fetched.
     pub(crate) async fn verify(&self, token: &str) -> Result<Value, String> {
-        let known = self.known.load_full();
-        match jwt::verify(token, &known) {
+        let cached_keys = self.cached.load_full();
+        match jwt::verify(token, &cached_keys) {
             Err(JwtError::Signature) => {}
             outcome => return outcome.map_err(|error| error.to_string()),
         }
-        let keys = self.refresh(&known).await?;
+        let keys = self.refresh(&cached_keys).await?;
         jwt::verify(token, &keys).map_err(|error| error.to_string())
     }
 
-    /// Returns keys newer than `known`, fetching them if needed.
-    async fn refresh(&self, known: &PublicKeys) -> Result<PublicKeys, String> {
+    /// Returns keys newer than `cached_keys`, fetching them if needed.
+    async fn refresh(&self, cached_keys: &PublicKeys) -> Result<PublicKeys, String> {
         let mut last = self.last.lock().await;
-        let current = self.known.load_full();
-        if !Arc::ptr_eq(&current, known) {
+        let current = self.cached.load_full();
+        if !Arc::ptr_eq(&current, cached_keys) {
             return Ok(current);
         }
         if let Some(last) = last.as_ref().filter(|last| last.at.elapsed() < MIN_FETCH_INTERVAL) {
@@ -90,12 +90,12 @@ impl RemoteKeySet {
         let failed = outcome.as_ref().err().cloned();
         let issuer = &self.issuer;
         match &failed {
-            Some(why) if self.told.record_failure() => tracing::warn!(
+            Some(why) if self.failure_latch.record_failure() => tracing::warn!(
                 issuer,
                 why,
                 "cannot fetch the keys of an OIDC issuer: tokens not signed by a cached key are rejected until its discovery document and key set are reachable"
             ),
-            None if self.told.record_success() => {
+            None if self.failure_latch.record_success() => {
                 tracing::info!(issuer, "the keys of an OIDC issuer can be read again")
             }
             _ => {}
@@ -105,7 +105,7 @@ impl RemoteKeySet {
             failed,
         });
         let keys = outcome?;
-        self.known.store(keys.clone());
+        self.cached.store(keys.clone());
         Ok(keys)
     }
 
@@ -130,8 +130,8 @@ impl RemoteKeySet {
     }
 
     async fn document(&self, url: &str) -> Result<Value, String> {
-        let answer = self.get(url, HeaderMap::new()).await?;
-        serde_json::from_slice(&answer).map_err(|error| error.to_string())
+        let response = self.get(url, HeaderMap::new()).await?;
+        serde_json::from_slice(&response).map_err(|error| error.to_string())
     }
 
     /// Fetches a document from the issuer.
@@ -141,14 +141,14 @@ impl RemoteKeySet {
     /// Transport errors and non-2xx statuses.
     pub(crate) async fn get(&self, url: &str, headers: HeaderMap) -> Result<bytes::Bytes, String> {
         let target = EgressTarget {
-            place: Destination::Url(url.to_owned()),
+            destination: Destination::Url(url.to_owned()),
             roots: self.roots.clone(),
             identity: None,
         };
         let caller = self.outgoing.client(&target).map_err(|error| error.to_string())?;
-        let answer = caller
+        let response = caller
             .get_following_redirects(headers, CallLimits::within(TIMEOUT))
             .await;
-        answer.map_err(|error| error.to_string())
+        response.map_err(|error| error.to_string())
     }
 }

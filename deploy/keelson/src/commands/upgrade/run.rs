@@ -35,15 +35,16 @@ pub fn apply(machine: &mut impl UpgradeTarget, steps: &[UpgradeComponent]) -> Re
 ///
 /// With every failure.
 pub fn roll_back_all(machine: &mut impl UpgradeTarget, replaced: &[UpgradeComponent]) -> Result<()> {
-    let mut troubles = Vec::new();
+    let mut errors = Vec::new();
     for component in replaced.iter().rev() {
         if let Err(error) = machine.restore(*component) {
-            troubles.push(format!("{component}: {error:#}"));
+            errors.push(format!("{component}: {error:#}"));
         }
     }
-    match troubles.is_empty() {
-        true => Ok(()),
-        false => Err(anyhow!("the rollback failed too: {}", troubles.join("; "))),
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(anyhow!("the rollback failed too: {}", errors.join("; ")))
     }
 }
 
@@ -63,10 +64,7 @@ mod tests {
     impl FakeUpgradeTarget {
         fn record(&mut self, verb: &str, component: UpgradeComponent, is_bad: bool) -> Result<()> {
             self.log.push(format!("{verb} {component}"));
-            match is_bad {
-                true => Err(anyhow!("broken")),
-                false => Ok(()),
-            }
+            if is_bad { Err(anyhow!("broken")) } else { Ok(()) }
         }
     }
 
