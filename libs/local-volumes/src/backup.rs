@@ -51,7 +51,7 @@ pub struct CompletedBackup {
     pub snapshot: String,
     /// The size of the volume's files.
     pub bytes: u64,
-    /// The repository's path below the backup location.
+    /// The repository's URL.
     pub repository: String,
     /// The last backup that read every file, whatever its size and modification time.
     pub last_full_read: Timestamp,

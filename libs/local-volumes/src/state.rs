@@ -3,6 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 
 use crate::backup::{BackupPolicy, BackupStatus, Verification};
+use crate::moves::{MoveRequest, MoveStatus};
 use crate::restore::{RestoreRequest, RestoreStatus};
 use crate::{JsonAnnotation, MOVE, Progress};
 
@@ -19,6 +20,7 @@ pub struct VolumeState {
     pub verification: Option<Verification>,
     pub restore: Option<PendingRestore>,
     pub is_moving: bool,
+    pub running_move: Option<RunningMove>,
     first_use: Option<Timestamp>,
 }
 
@@ -27,6 +29,12 @@ pub struct PendingRestore {
     pub request: RestoreRequest,
     pub error: Option<String>,
     pub progress: Option<Progress>,
+}
+
+#[derive(Clone, Debug)]
+pub struct RunningMove {
+    pub request: MoveRequest,
+    pub status: MoveStatus,
 }
 
 impl VolumeState {
@@ -45,7 +53,15 @@ impl VolumeState {
                 progress: status.progress,
             }
         });
+        let running_move = MoveRequest::parse(annotation(MOVE)).map(|request| {
+            let status = MoveStatus::parse(annotation(MoveStatus::KEY)).filter(|status| status.id == request.id);
+            RunningMove {
+                request,
+                status: status.unwrap_or_default(),
+            }
+        });
         Self {
+            running_move,
             policy: BackupPolicy::parse(annotation(BackupPolicy::KEY)),
             status: BackupStatus::parse(annotation(BackupStatus::KEY)).unwrap_or_default(),
             verification: Verification::parse(annotation(Verification::KEY)),

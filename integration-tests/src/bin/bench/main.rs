@@ -28,6 +28,7 @@ mod requests;
 mod scale;
 mod scheduling;
 mod server;
+mod volume_backup;
 mod volume_move;
 mod watchers;
 mod webhook;
@@ -105,6 +106,9 @@ fn main() -> ExitCode {
         // Only on request, because it needs twice the volume's size in disk space.
         if chosen.iter().any(|name| name == "volume-move") {
             volume_move::measure()?;
+        }
+        if chosen.iter().any(|name| name == "volume-backup") {
+            volume_backup::measure()?;
         }
         for figure in gateway::BENCHMARKS.into_iter().filter(|figure| wants(figure)) {
             isolated::measure(figure)?;

@@ -12,8 +12,8 @@ use integration_tests::{Cluster, poll};
 use crate::process;
 use crate::report::{self, BenchmarkResult, Measurement};
 
-const SIZE_VARIABLE: &str = "KEELSON_BENCH_VOLUME_MIB";
-const DEFAULT_SIZE_MIB: u64 = 5120;
+pub const SIZE_VARIABLE: &str = "KEELSON_BENCH_VOLUME_MIB";
+pub const DEFAULT_SIZE_MIB: u64 = 5120;
 /// Like the segments of a PostgreSQL table.
 const FILE_COUNT: u64 = 5;
 /// The kubelet compares a file again if it was read within a minute of a change.
@@ -112,7 +112,7 @@ fn fill(volume: &Path, size_mib: u64) -> Result<()> {
 }
 
 /// In seconds.
-fn timed(command: &mut Command) -> Result<f64> {
+pub fn timed(command: &mut Command) -> Result<f64> {
     let started = Instant::now();
     let status = command.stdout(Stdio::null()).status()?;
     ensure!(status.success(), "{command:?}: {status}");

@@ -20,7 +20,7 @@ use super::{RepositoryAccess, confine, sparse};
 use crate::isolation::on_own_thread;
 use crate::stats::dir_usage::DiskUsage;
 use crate::volumes::copy::reserve::DiskReserve;
-use crate::volumes::{loop_devices, quota};
+use crate::volumes::{loop_devices, moves, quota};
 
 const IN_USE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -37,10 +37,10 @@ pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: Reposit
     loop {
         job.check_cancelled()?;
         // An API outage must not discard the download.
-        if is_still_requested(job, request).await.unwrap_or(false) {
+        if let Ok(Some(object)) = read_if_requested(job, request).await {
             let thread_job = job.clone();
             let id = request.id.clone();
-            if on_own_thread(move || exchange_if_unused(&thread_job, &id)).await?? {
+            if on_own_thread(move || exchange_if_unused(&thread_job, &object, &id)).await?? {
                 return Ok(());
             }
         }
@@ -49,17 +49,15 @@ pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: Reposit
 }
 
 /// Asks the API server, because the cache may not know yet that the operator has cancelled the restore.
-async fn is_still_requested(job: &Job, request: &RestoreRequest) -> anyhow::Result<bool> {
+async fn read_if_requested(job: &Job, request: &RestoreRequest) -> anyhow::Result<Option<PersistentVolume>> {
     // A node can get a volume only through a pod, but it can list its own.
     let params = ListParams::default()
         .labels(&format!("{}={}", local_volumes::NODE_LABEL, job.context.node))
         .fields(&format!("metadata.name={}", job.name));
     let listed = job.context.client.api::<PersistentVolume>().list(&params).await?;
-    let mut pending = listed
-        .items
-        .iter()
-        .filter_map(|volume| RestoreRequest::pending(volume.annotations()));
-    Ok(pending.any(|pending| pending == *request))
+    let is_requested =
+        |volume: &PersistentVolume| RestoreRequest::pending(volume.annotations()).as_ref() == Some(request);
+    Ok(listed.items.into_iter().find(is_requested))
 }
 
 fn download(job: &Job, request: &RestoreRequest, access: &RepositoryAccess) -> anyhow::Result<()> {
@@ -172,15 +170,17 @@ impl Download<'_> {
 }
 
 /// Returns whether it has made the exchange. The old data is then among the work files, and is removed with them.
-fn exchange_if_unused(job: &Job, request_id: &str) -> anyhow::Result<bool> {
+fn exchange_if_unused(job: &Job, object: &PersistentVolume, request_id: &str) -> anyhow::Result<bool> {
     let volume = &job.volume;
-    if job.context.volumes.is_used(&volume.path) {
+    if !job.context.volumes.fence(object, &volume.path) {
         return Ok(false);
     }
     if volume.is_device && volume.path.exists() {
         loop_devices::detach_all(&volume.path)?;
     }
     job.check_cancelled()?;
+    // An earlier move away from this node may still have to delete its source, which is about to be the new data.
+    moves::remove_record(&volume.path)?;
     let flags = if volume.path.symlink_metadata().is_ok() {
         RenameFlags::RENAME_EXCHANGE
     } else {

@@ -11,6 +11,7 @@ use client::{Cache, Patch};
 use daemon::backoff::Backoff;
 use jiff::Timestamp;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
+use local_volumes::moves::holds_pods;
 use local_volumes::restore::{RestoreRequest, RestoreStatus};
 use local_volumes::{JsonAnnotation as _, Progress};
 use parking_lot::Mutex;
@@ -146,6 +147,9 @@ impl VolumeTask {
         while let Some(volume) = self.current() {
             if let Some(request) = RestoreRequest::pending(volume.annotations()) {
                 self.restore_if_due(&volume, request).await;
+            } else if holds_pods(volume.annotations()) {
+                // At the end of a move, the data may not be at its path yet.
+                self.backup_status.has_no_data = false;
             } else if let Some(policy) = BackupPolicy::from_annotations(volume.annotations()) {
                 self.back_up_if_due(volume, &policy).await;
             } else {

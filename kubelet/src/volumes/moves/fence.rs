@@ -52,7 +52,7 @@ impl NodeVolumes {
     }
 
     /// Prevents mounts by pods that have read this or an earlier state of the volume. Returns whether it is unused.
-    pub(super) fn fence(&self, volume: &PersistentVolume, path: &Path) -> bool {
+    pub(in crate::volumes) fn fence(&self, volume: &PersistentVolume, path: &Path) -> bool {
         self.fences.0.lock().insert(path.to_owned(), revision(volume));
         !self.is_used(path)
     }

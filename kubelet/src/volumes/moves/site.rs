@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use local_volumes::moves::is_valid_id;
 
 use crate::volumes::provisioned::ProvisionedVolume;
-use crate::volumes::{loop_devices, quota};
+use crate::volumes::{backup, loop_devices, quota};
 use crate::walk;
 
 /// The prefixes of a record, before the ID of the move.
@@ -145,6 +145,7 @@ impl MoveSite {
             fs::rename(&self.volume, self.staging())?;
         }
         if is_sealed {
+            backup::remove_work_files(&self.volume)?;
             remove_record(&self.volume)?;
         }
         walk::remove(&self.staging())?;

@@ -1,7 +1,8 @@
 //! The data, backups and restores of the built-in provisioner's volumes.
 
 use jiff::Timestamp;
-use local_volumes::state::{PendingRestore, VolumeState};
+use local_volumes::moves::MovePhase;
+use local_volumes::state::{PendingRestore, RunningMove, VolumeState};
 use local_volumes::{NODE_LABEL, Progress};
 use serde_json::Value;
 
@@ -10,7 +11,7 @@ use crate::findings::Findings;
 use crate::json::Json;
 use crate::report::shortened;
 use crate::snapshot::Snapshot;
-use crate::volumes::{claim_of, is_local, is_snapshot, state_of, with_percent};
+use crate::volumes::{claim_of, is_internal, is_local, state_of, with_percent};
 use crate::{FixAction, ObjectRef, Problem};
 
 /// The problems that keep pods from using a volume.
@@ -23,6 +24,13 @@ pub(super) fn data(snapshot: &Snapshot, findings: &mut Findings) {
             }
         } else if let Some(restore) = &volume.state.restore {
             findings.add(volume.restoring(restore));
+        } else if let Some(problem) = volume
+            .state
+            .running_move
+            .as_ref()
+            .and_then(|running| volume.moving(running))
+        {
+            findings.add(problem);
         } else if volume.state.is_data_missing() {
             findings.add(volume.data_missing());
         }
@@ -62,7 +70,7 @@ struct LocalVolume<'a> {
 fn local_volumes(snapshot: &Snapshot) -> impl Iterator<Item = LocalVolume<'_>> {
     let volumes = snapshot.all("PersistentVolume");
     volumes
-        .filter(|volume| is_local(volume) && !is_snapshot(volume))
+        .filter(|volume| is_local(volume) && !is_internal(volume))
         .filter_map(|volume| {
             let claim = claim_of(snapshot, volume);
             // It may belong to a namespace whose claims were not read.
@@ -138,6 +146,22 @@ impl LocalVolume<'_> {
                 .detail(format!("Node {} has not started yet.", self.node()))
                 .remedy("Check that the node is ready, and that no running pod still uses the volume."),
         }
+    }
+
+    /// `None` while the move makes progress and the pods run.
+    fn moving(&self, running: &RunningMove) -> Option<Problem> {
+        let target = single_line(&running.request.target);
+        let stops_pods = running.request.phase != MovePhase::Copying;
+        if let Some(error) = &running.status.error {
+            let remedy = format!(
+                "Correct what the message names; the move continues by itself. To give it up, run {} with `--cancel`.",
+                self.command("move")
+            );
+            let problem = self.warning("VolumeMoveBlocked", format!("cannot finish its move to {target}"));
+            return Some(problem.detail(single_line(error)).remedy(remedy));
+        }
+        let problem = self.warning("VolumeMoving", format!("is being moved to {target}"));
+        stops_pods.then(|| problem.remedy("Wait. Its pods start when the last changes are copied."))
     }
 
     fn data_missing(&self) -> Problem {

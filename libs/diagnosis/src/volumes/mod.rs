@@ -62,9 +62,12 @@ pub(crate) fn is_local(volume: &Value) -> bool {
     volume["metadata"]["annotations"][PROVISIONED_BY] == PROVISIONER
 }
 
-/// The built-in provisioner stores a snapshot as a PersistentVolume.
-pub(crate) fn is_snapshot(volume: &Value) -> bool {
-    is_local(volume) && volume.name().starts_with("snapshot-")
+/// The built-in provisioner also uses PersistentVolumes for snapshots, and for the orders of a move.
+pub(crate) fn is_internal(volume: &Value) -> bool {
+    is_local(volume)
+        && ["snapshot-", "move-"]
+            .iter()
+            .any(|prefix| volume.name().starts_with(prefix))
 }
 
 /// The claim that is bound to a volume, as opposed to a later one with the same name.
@@ -86,7 +89,7 @@ pub(crate) fn state_of(snapshot: &Snapshot, volume: &Value) -> VolumeState {
 
 /// The volumes in the scope, by namespace and claim.
 pub(crate) fn list(snapshot: &Snapshot, scope: &Scope<'_>) -> Vec<VolumeSummary> {
-    let volumes = snapshot.all("PersistentVolume").filter(|volume| !is_snapshot(volume));
+    let volumes = snapshot.all("PersistentVolume").filter(|volume| !is_internal(volume));
     let mut volumes: Vec<VolumeSummary> = volumes
         .filter(|volume| is_in_scope(snapshot, volume, scope))
         .map(|volume| summarize(snapshot, volume))
@@ -165,7 +168,12 @@ fn labels(snapshot: &Snapshot, volume: &Value, state: &VolumeState) -> Vec<Volum
         add("data missing", critical);
     }
     if state.is_moving {
-        add("moving", None);
+        let status = state.running_move.as_ref().map(|running| &running.status);
+        match status.map_or((None, None), |status| (status.error.as_ref(), status.progress)) {
+            (Some(_), _) => add("move blocked", warning),
+            (None, Some(progress)) => add(&with_percent("moving", progress), None),
+            (None, None) => add("moving", None),
+        }
     }
     if let Some(restore) = &state.restore {
         match (&restore.error, restore.progress) {

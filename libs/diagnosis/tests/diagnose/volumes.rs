@@ -171,6 +171,30 @@ async fn restore_replaces_the_problems_that_it_solves() {
 }
 
 #[tokio::test]
+async fn move_is_a_problem_while_it_stops_pods_or_is_blocked() {
+    let half = json!({"doneBytes": 1, "totalBytes": 2});
+    for (phase, status, reasons, labels) in [
+        ("Copying", json!({"id": "a", "progress": half}), "", "moving 50%"),
+        ("Copying", json!({"id": "earlier", "error": "full"}), "", "moving"),
+        (
+            "Copying",
+            json!({"id": "a", "error": "full"}),
+            "VolumeMoveBlocked",
+            "move blocked",
+        ),
+        ("Stopping", json!({"id": "a"}), "VolumeMoving", "moving"),
+    ] {
+        let request = json!({"id": "a", "source": "x", "target": "y", "volumes": [], "phase": phase});
+        assert_diagnosis(
+            &cluster(&json!({"move": request, "move-status": status})),
+            reasons,
+            labels,
+        )
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn restore_explains_a_waiting_pod_and_a_failed_backup_does_not() {
     let failed = json!({"backup-policy": policy(HOUR, 60), "backup-status": {"error": "denied"}});
     for (annotations, expected) in [

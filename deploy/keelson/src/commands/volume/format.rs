@@ -4,11 +4,16 @@ use jiff::Timestamp;
 use local_volumes::Progress;
 
 pub(super) fn size(bytes: u64) -> String {
-    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
-        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1u64 << shift) as f64),
-        None => format!("{bytes} B"),
+    let mut number = bytes as f64;
+    let mut unit = "B";
+    for larger in ["KiB", "MiB", "GiB", "TiB", "PiB"] {
+        if number >= 1024.0 {
+            number /= 1024.0;
+            unit = larger;
+        }
     }
+    let decimals = usize::from(number < 100.0 && unit != "B");
+    format!("{number:.decimals$} {unit}")
 }
 
 pub(super) fn age(time: Timestamp, now: Timestamp) -> String {

@@ -4,6 +4,7 @@ use anyhow::{Result, bail, ensure};
 use diagnosis::{Check, Report, Scope, VolumeSummary};
 use jiff::Timestamp;
 
+use super::format::size;
 use crate::cluster::api::ApiClient;
 use crate::commands::why::problems;
 use crate::system::{output, report};
@@ -13,7 +14,7 @@ const HEADINGS: [&str; 6] = ["CLAIM", "NODE", "SIZE", "USED", "LAST GOOD BACKUP"
 const MAX_STATUS_ROWS: usize = 10;
 const MAX_STATUS_PROBLEMS: usize = 5;
 /// Problems that do not fail `keelson status`: work in progress, and volumes that were abandoned with their node.
-const NOT_COUNTED: [&str; 2] = ["VolumeRestorePending", "VolumeNodeMissing"];
+const NOT_COUNTED: [&str; 3] = ["VolumeRestorePending", "VolumeMoving", "VolumeNodeMissing"];
 
 #[derive(clap::Args)]
 pub struct ListArguments {
@@ -153,19 +154,6 @@ fn row(volume: &VolumeSummary, now: Timestamp) -> [String; HEADINGS.len()] {
         backup,
         states.join(", "),
     ]
-}
-
-fn size(bytes: u64) -> String {
-    let mut number = bytes as f64;
-    let mut unit = "B";
-    for larger in ["KiB", "MiB", "GiB", "TiB", "PiB"] {
-        if number >= 1024.0 {
-            number /= 1024.0;
-            unit = larger;
-        }
-    }
-    let decimals = usize::from(number < 100.0 && unit != "B");
-    format!("{number:.decimals$} {unit}")
 }
 
 fn age(time: Timestamp, now: Timestamp) -> String {

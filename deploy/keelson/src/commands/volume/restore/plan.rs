@@ -162,6 +162,9 @@ fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placem
         lines.push(format!(
             "abandons everything written since that backup; {path} on {old_node} stays until you delete it"
         ));
+        lines.push(format!(
+            "deletes any copy of the volume that {target_node} has from earlier"
+        ));
     }
     if placement.exists(old_node) && !placement.is_ready(old_node) {
         lines.push(format!(
