@@ -15,8 +15,8 @@ use serde_json::Value;
 use store::Store;
 use types::access::{AuthorizationDecision, Authorizer, RequestAttributes, UserInfo};
 use types::errors::forbidden;
-use types::options::WriteOptions;
 use types::meta;
+use types::options::WriteOptions;
 
 pub mod admission;
 pub mod apply;
