@@ -43,7 +43,7 @@ fn volume_moves_to_a_node_and_back_when_that_is_removed() {
     let commands = examples(PAGE).1;
     assert_fails(alpha, &commands[0], "cordoned");
     run(alpha, "kubectl uncordon beta");
-    wait_for(alpha, &commands[0], "moved to beta");
+    wait_for(alpha, &format!("timeout 80 {}", commands[0]), "moved to beta");
     wait_for(alpha, PLACEMENT, "Running on beta");
     assert_eq!(run(beta, READ).trim(), "kept");
 

@@ -66,7 +66,8 @@ impl MoveSite {
         volume.create_parent()?;
         DirBuilder::new().recursive(true).mode(0o700).create(&staging)?;
         // The copy inherits the project. Until it is complete, a renamed directory can be in it twice.
-        let has_quota = !volume.is_device && quota::apply(&staging, volume.size.saturating_mul(2))?;
+        // A volume works without its quota, and the reconciler reports the error.
+        let has_quota = !volume.is_device && quota::apply(&staging, volume.size.saturating_mul(2)).unwrap_or(false);
         fs::create_dir_all(self.staged_links())?;
         remove_note(&self.verification())?;
         Ok(has_quota)
@@ -112,7 +113,8 @@ impl MoveSite {
             fs::rename(self.staged_data(), &self.volume)?;
         }
         volume.sync_parent()?;
-        volume.apply_size()?;
+        // The volume exists, so this sets its size as for a provisioned one.
+        volume.create()?;
         self.discard_staging()?;
         Ok(set_aside.try_exists()?.then_some(set_aside))
     }
