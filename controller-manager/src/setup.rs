@@ -308,7 +308,7 @@ pub struct ControllerSetup {
     pub config: Arc<Config>,
     pub informers: Informers,
     /// The informers for ingress resources.
-    pub entrances: IngressInformers,
+    pub ingress_informers: IngressInformers,
     pub shutdown: Shutdown,
     pub(crate) heartbeats: Arc<NodeHeartbeats>,
     metrics: WorkqueueMetrics,
@@ -323,7 +323,7 @@ impl ControllerSetup {
     pub fn new(client: Client, config: Arc<Config>, metrics: WorkqueueMetrics, shutdown: Shutdown) -> ControllerSetup {
         ControllerSetup {
             informers: Informers::new(&client),
-            entrances: IngressInformers::new(&client),
+            ingress_informers: IngressInformers::new(&client),
             budget_events: EventRecorder::new(&client, "kube-controller-manager", ""),
             client,
             config,
@@ -383,7 +383,7 @@ impl ControllerSetup {
     ///
     /// If a controller panics. Its work would stay undone for the life of the process, so all controllers stop.
     pub async fn start(self) -> anyhow::Result<()> {
-        self.entrances.start(&self.shutdown);
+        self.ingress_informers.start(&self.shutdown);
         let caches = self.informers.start(&self.shutdown);
         if self.shutdown.run_until(caches.synced()).await.is_none() {
             return Ok(());

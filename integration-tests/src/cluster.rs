@@ -46,8 +46,8 @@ const BINARIES: [&str; 7] = [
 ];
 
 fn temp_dir() -> tempfile::TempDir {
-    let made = tempfile::Builder::new().prefix("keelson-test-").tempdir();
-    made.expect("a temporary folder")
+    let directory = tempfile::Builder::new().prefix("keelson-test-").tempdir();
+    directory.expect("a temporary folder")
 }
 
 impl Cluster {
@@ -227,7 +227,7 @@ impl Cluster {
             let text = String::from_utf8_lossy(&text);
             let ours = text.lines().filter(|line| {
                 let level = line.split_whitespace().nth(1);
-                matches!(level, Some("WARN" | "ERROR")) && !expected.iter().any(|known| line.contains(known))
+                matches!(level, Some("WARN" | "ERROR")) && !expected.iter().any(|text| line.contains(text))
             });
             complaints.extend(ours.map(|line| format!("{}: {line}", file.display())));
         }

@@ -39,12 +39,12 @@ impl ControlPlane {
         };
         let (port, own) = (plane.port(), plane.port());
         let pki = plane.pki();
-        let made = Command::new(program("keelson"))
+        let output = Command::new(program("keelson"))
             .args(["pki", "init", "--control-plane", "one=127.0.0.1", "--dir"])
             .arg(&pki)
             .output()
             .expect("run keelson");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         for kubeconfig in [
             pki.join("admin.kubeconfig"),
             pki.join("one/kube-controller-manager.kubeconfig"),

@@ -69,22 +69,22 @@ impl Kubectl {
 
     /// Like [`Self::run`], with standard input.
     pub fn run_with(&self, line: &str, input: &str) -> String {
-        let answer = self.call_with(line, input);
+        let output = self.call_with(line, input);
         assert!(
-            answer.code == 0,
+            output.code == 0,
             "kubectl {line}: exit {}\n{}{}",
-            answer.code,
-            answer.out,
-            answer.err
+            output.code,
+            output.out,
+            output.err
         );
-        answer.out
+        output.out
     }
 
     /// Runs kubectl, which must fail, and returns its standard error.
     pub fn fail(&self, line: &str) -> String {
-        let answer = self.call(line);
-        assert!(answer.code != 0, "kubectl {line} should fail, but said {}", answer.out);
-        answer.err
+        let output = self.call(line);
+        assert!(output.code != 0, "kubectl {line} should fail, but said {}", output.out);
+        output.err
     }
 
     /// Starts kubectl in the background.
@@ -96,26 +96,26 @@ impl Kubectl {
 /// Splits a line at spaces, except inside single quotes.
 fn split_arguments(line: &str) -> Vec<String> {
     let mut words = Vec::new();
-    let (mut word, mut quoted, mut begun) = (String::new(), false, false);
+    let (mut word, mut quoted, mut in_word) = (String::new(), false, false);
     for character in line.chars() {
         match character {
             '\'' => {
                 quoted = !quoted;
-                begun = true;
+                in_word = true;
             }
             ' ' if !quoted => {
-                if begun {
+                if in_word {
                     words.push(std::mem::take(&mut word));
                 }
-                begun = false;
+                in_word = false;
             }
             other => {
                 word.push(other);
-                begun = true;
+                in_word = true;
             }
         }
     }
-    if begun {
+    if in_word {
         words.push(word);
     }
     words

@@ -8,11 +8,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Retries `ask` until it succeeds. Panics with its last error after the timeout.
 pub fn poll<T>(what: &str, ask: impl Fn() -> Result<T, String>) -> T {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match ask() {
-            Ok(answer) => return answer,
-            Err(reason) if begun.elapsed() > POLL_TIMEOUT => {
+            Ok(value) => return value,
+            Err(reason) if started.elapsed() > POLL_TIMEOUT => {
                 panic!("{what}: timed out after {POLL_TIMEOUT:?}: {reason}")
             }
             Err(_) => std::thread::sleep(POLL_INTERVAL),

@@ -388,7 +388,7 @@ fn all_keys(routing: &IngressCaches) -> Vec<ObjectKey> {
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue::<ObjectKey>("gateway-addresses");
     let client = setup.client.clone();
-    let routing = setup.entrances.caches();
+    let routing = setup.ingress_informers.caches();
     let [by_class, by_lease, by_pool] = [(); 3].map(|()| {
         let queue = queue.clone();
         let routing = routing.clone();
@@ -400,7 +400,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     });
     let by_gateway = queue.clone();
     let by_set = queue.clone();
-    let following = &mut setup.entrances;
+    let following = &mut setup.ingress_informers;
     following.ingresses.on_event(move |_| by_ingress());
     following.ingress_classes.on_event(move |_| by_ingress_class());
     following.gateways.on_event(move |event| {

@@ -102,14 +102,14 @@ pub(crate) fn watch(
         let handler = handler.clone();
         informer.on_event(move |_| handler()).start(&setup.shutdown)
     });
-    setup.entrances.on_change(handler.clone());
+    setup.ingress_informers.on_change(handler.clone());
     setup.informers.namespaces.on_event(move |event| {
         if matches!(event, Event::Deleted(_)) || event.object().metadata.deletion_timestamp.is_some() {
             handler();
         }
     });
     OwnershipCaches {
-        routing: setup.entrances.caches(),
+        routing: setup.ingress_informers.caches(),
         routes,
         policy,
         ledger,

@@ -24,12 +24,12 @@ impl TestPki {
     pub fn make() -> Self {
         let directory = tempfile::Builder::new().prefix("keelson-keys-").tempdir();
         let directory = directory.expect("a temporary folder");
-        let made = Command::new(program("keelson"))
+        let output = Command::new(program("keelson"))
             .args(["pki", "init", "--control-plane", "one=127.0.0.1", "--dir"])
             .arg(directory.path())
             .output()
             .expect("run keelson");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         Self(directory)
     }
 
@@ -128,8 +128,8 @@ impl ApiServer {
         self.start(program, &all);
         let kubectl = self.kubectl();
         poll("the API server is ready", || {
-            let answer = kubectl.call("get --raw /readyz");
-            (answer.code == 0).then_some(()).ok_or(answer.err)
+            let output = kubectl.call("get --raw /readyz");
+            (output.code == 0).then_some(()).ok_or(output.err)
         });
     }
 

@@ -147,10 +147,10 @@ impl RestClient {
         }
         let mut requests = self.requests.clone();
         requests.ready().await?;
-        let answer = requests
+        let response = requests
             .send_request(request.body(Full::new(call.body.clone()))?)
             .await?;
-        let (head, body) = answer.into_parts();
+        let (head, body) = response.into_parts();
         Ok((head.status, head.headers, body))
     }
 
@@ -165,8 +165,8 @@ impl RestClient {
 
     /// Sends a request and waits for the whole response. Panics if the connection fails.
     pub fn call(&self, call: &RestRequest) -> RestResponse {
-        let answer = self.runtime.block_on(self.send(call));
-        answer.unwrap_or_else(|error| panic!("{} {}: {error:#}", call.method, call.path))
+        let response = self.runtime.block_on(self.send(call));
+        response.unwrap_or_else(|error| panic!("{} {}: {error:#}", call.method, call.path))
     }
 
     /// Like [`Self::call`], for a server that may be down.
@@ -184,7 +184,7 @@ impl RestClient {
                     headers: HeaderMap::new(),
                     body: Default::default(),
                 }),
-                answer => answer,
+                response => response,
             }
         };
         let answers = async { tokio::try_join!(one.send(first), theirs) };

@@ -136,7 +136,7 @@ impl ChaosCluster {
     /// The node on which a control-plane daemon is the leader.
     pub fn leader(&self, daemon: &str) -> usize {
         poll("a leader is elected", || {
-            let said = match daemon {
+            let output = match daemon {
                 "kube-apiserver" => self
                     .keelson("member list --pki pki/node-1")?
                     .lines()
@@ -150,8 +150,8 @@ impl ChaosCluster {
             };
             self.machines
                 .iter()
-                .position(|machine| said.contains(&machine.name))
-                .ok_or(said)
+                .position(|machine| output.contains(&machine.name))
+                .ok_or(output)
         })
     }
 }

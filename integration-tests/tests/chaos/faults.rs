@@ -68,11 +68,15 @@ impl Fault {
             (FaultKind::Restart, any),
         ];
         let (kind, machine) = faults[seed as usize % faults.len()];
-        let lasts = match rng.random_ratio(1, if matches!(kind, FaultKind::Hang(_)) { 2 } else { 10 }) {
+        let duration = match rng.random_ratio(1, if matches!(kind, FaultKind::Hang(_)) { 2 } else { 10 }) {
             true => HANG_DURATION,
             false => Duration::from_millis(rng.random_range(500..6000)),
         };
-        Self { kind, machine, lasts }
+        Self {
+            kind,
+            machine,
+            lasts: duration,
+        }
     }
 
     pub fn loses_power(&self) -> Vec<usize> {

@@ -46,10 +46,10 @@ fn round(site: &ChaosCluster, work: &Workload<'_>, seed: u64) {
     let suffer = || {
         fault.inject(site);
         let ended = Instant::now();
-        let told = Once::new();
+        let output = Once::new();
         let tell = |why: &String| {
             if ended.elapsed() > SLOW {
-                told.call_once(|| eprintln!("  still waiting for {why}"));
+                output.call_once(|| eprintln!("  still waiting for {why}"));
             }
         };
         poll("all is at rest", || work.has_converged().inspect_err(tell));

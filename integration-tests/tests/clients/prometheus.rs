@@ -71,16 +71,16 @@ pub fn scrapes(cluster: &Cluster) {
         "keelson-gateway",
     ] {
         poll(&format!("{job} is scraped"), || {
-            let answer = query(port, &format!("up{{job=\"{job}\"}}"));
-            answer
+            let response = query(port, &format!("up{{job=\"{job}\"}}"));
+            response
                 .contains(",\"1\"]")
                 .then_some(())
                 .ok_or_else(|| query(port, "up"))
         });
     }
     poll("requests are counted", || {
-        let answer = query(port, "sum(apiserver_request_total{verb=\"LIST\"})>0");
-        answer.contains("\"value\"").then_some(()).ok_or(answer)
+        let response = query(port, "sum(apiserver_request_total{verb=\"LIST\"})>0");
+        response.contains("\"value\"").then_some(()).ok_or(response)
     });
     check_dashboard(port);
 }
@@ -103,10 +103,10 @@ fn check_dashboard(port: u16) {
         for target in panel["targets"].as_array().expect("targets") {
             let expression = target["expr"].as_str().expect("an expression");
             poll(&format!("the panel {title:?}"), || {
-                let answer = query(port, expression);
-                let has_data = answer.contains("\"value\"") || answer.contains("\"scalar\"");
-                let is_fine = answer.contains("\"success\"") && (has_data || quiet.contains(&title));
-                is_fine.then_some(()).ok_or(answer)
+                let response = query(port, expression);
+                let has_data = response.contains("\"value\"") || response.contains("\"scalar\"");
+                let is_fine = response.contains("\"success\"") && (has_data || quiet.contains(&title));
+                is_fine.then_some(()).ok_or(response)
             });
         }
     }
@@ -133,8 +133,8 @@ fn query(port: u16, expression: &str) -> String {
     let ask = || {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
         write!(stream, "GET /api/v1/query?query={encoded} HTTP/1.0\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).map(|_| answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).map(|_| response)
     };
     ask().unwrap_or_else(|error: std::io::Error| error.to_string())
 }

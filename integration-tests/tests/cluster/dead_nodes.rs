@@ -125,11 +125,11 @@ fn link_to_the_pools_network_fails(cluster: &Cluster) {
 
 fn holder(cluster: &Cluster, address: Ipv4Addr) -> Result<String, String> {
     let line = format!("get lease address-{address} -n kube-public -o jsonpath={{.spec.holderIdentity}}");
-    let answer = cluster.kubectl().call(&line);
-    if answer.code == 0 {
-        Ok(answer.out)
+    let output = cluster.kubectl().call(&line);
+    if output.code == 0 {
+        Ok(output.out)
     } else {
-        Err(answer.err)
+        Err(output.err)
     }
 }
 

@@ -26,7 +26,7 @@ spec:
 fn certificate(cluster: &Cluster, host: &str) -> (String, String) {
     let [key, certificate] =
         ["key", "crt"].map(|end| cluster.dir().join(format!("{host}.{end}")).display().to_string());
-    let made = Command::new("openssl")
+    let output = Command::new("openssl")
         .args([
             "req",
             "-x509",
@@ -45,7 +45,7 @@ fn certificate(cluster: &Cluster, host: &str) -> (String, String) {
             &certificate,
         ])
         .output();
-    assert!(made.expect("run openssl").status.success());
+    assert!(output.expect("run openssl").status.success());
     (key, certificate)
 }
 
@@ -103,7 +103,7 @@ pub fn ingress(cluster: &Cluster) {
     ] {
         poll(url, || {
             Some(ask(url))
-                .filter(|answer| answer.contains(expected))
+                .filter(|response| response.contains(expected))
                 .map(drop)
                 .ok_or_else(|| ask(url))
         });
@@ -134,7 +134,7 @@ pub fn ingress(cluster: &Cluster) {
         is_over.store(true, Ordering::Relaxed);
         asking.join().expect("the requests")
     });
-    let lost: Vec<&String> = answers.iter().filter(|answer| !answer.contains("\n200 ")).collect();
+    let lost: Vec<&String> = answers.iter().filter(|response| !response.contains("\n200 ")).collect();
     assert!(
         answers.len() > 10 && lost.is_empty(),
         "{} of {}: {lost:?}",
@@ -154,8 +154,8 @@ pub fn gateway(cluster: &Cluster) {
     let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/samples/gateway.yaml");
     k(&format!("apply -f {sample}"));
     let condition = |of: &str, kind: &str| {
-        let answer = k(&format!("get {of} -o jsonpath={{.status..conditions}}"));
-        answer.contains(&format!(r#""status":"False","type":"{kind}""#))
+        let result = k(&format!("get {of} -o jsonpath={{.status..conditions}}"));
+        result.contains(&format!(r#""status":"False","type":"{kind}""#))
     };
     eventually("the Gateway says that its certificate is missing", || {
         condition("gateway shop", "ResolvedRefs")
@@ -180,14 +180,14 @@ pub fn gateway(cluster: &Cluster) {
                 .arg(url)
                 .output()
                 .expect("run curl");
-            let answer = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-            if answer.contains(expected) { Ok(()) } else { Err(answer) }
+            let result = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+            if result.contains(expected) { Ok(()) } else { Err(result) }
         });
     };
     ask("https://shop.example.com/", "Hello");
     ask("http://shop.example.com/x", "301 https://shop.example.com/x");
-    let told = cluster.why(&["request", "https://shop.example.com/"]);
-    assert!(told.contains("HTTPRoute door/shop"), "{told}");
+    let output = cluster.why(&["request", "https://shop.example.com/"]);
+    assert!(output.contains("HTTPRoute door/shop"), "{output}");
 
     // The Gateway keeps its address while its class is briefly missing.
     let service =

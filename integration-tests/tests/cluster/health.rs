@@ -67,11 +67,11 @@ impl Endpoints {
 
 fn proxy_lease(cluster: &Cluster, holds: impl Fn(&Value) -> bool) -> Value {
     poll("kube-proxy's Lease", || {
-        let answer = cluster
+        let output = cluster
             .kubectl()
             .call("get lease kube-proxy-node-1 -n kube-system -o json");
-        let lease: Value = serde_json::from_str(&answer.out).map_err(|_| answer.err)?;
-        if holds(&lease) { Ok(lease) } else { Err(answer.out) }
+        let lease: Value = serde_json::from_str(&output.out).map_err(|_| output.err)?;
+        if holds(&lease) { Ok(lease) } else { Err(output.out) }
     })
 }
 

@@ -30,11 +30,11 @@ pub fn addresses(cluster: &Cluster) {
     // A local cluster's certificates do not include the address.
     let at_api = format!("--server=https://{api}:6443 --tls-server-name=kubernetes --request-timeout=2s");
     let ask_api = || {
-        let answer = kubectl.call(&format!("{at_api} get nodes -o name"));
-        if answer.out.contains("node/node-1") {
+        let output = kubectl.call(&format!("{at_api} get nodes -o name"));
+        if output.out.contains("node/node-1") {
             Ok(())
         } else {
-            Err(answer.err)
+            Err(output.err)
         }
     };
     poll("the page at the service's address", || page(web));
@@ -56,10 +56,10 @@ pub fn addresses(cluster: &Cluster) {
         });
         drop(cable);
         poll("all machines are there again", || {
-            let answer = kubectl.call(&format!(
+            let output = kubectl.call(&format!(
                 "--request-timeout=2s get --raw /api/v1/nodes/{holder}/proxy/healthz"
             ));
-            if answer.code == 0 { Ok(()) } else { Err(answer.err) }
+            if output.code == 0 { Ok(()) } else { Err(output.err) }
         });
     }
     k("delete service web");
@@ -71,8 +71,8 @@ pub fn addresses(cluster: &Cluster) {
 /// Waits until kubectl prints an IP address.
 pub fn address(kubectl: &Kubectl, line: &str) -> Ipv4Addr {
     poll("an address", || {
-        let answer = kubectl.run(line);
-        answer.parse().map_err(|_| answer)
+        let output = kubectl.run(line);
+        output.parse().map_err(|_| output)
     })
 }
 

@@ -119,8 +119,8 @@ fn namespace(cluster: &Cluster, name: &str) -> String {
     let kubectl = cluster.kubectl();
     kubectl.run(&format!("create namespace {name}"));
     poll("the default service account", || {
-        let answer = kubectl.call(&format!("get serviceaccount default -n {name}"));
-        if answer.code == 0 { Ok(()) } else { Err(answer.err) }
+        let output = kubectl.call(&format!("get serviceaccount default -n {name}"));
+        if output.code == 0 { Ok(()) } else { Err(output.err) }
     });
     name.to_owned()
 }

@@ -29,8 +29,8 @@ pub fn lose_each_api_server(cluster: &Cluster) {
             ))
         };
         poll("the others go on without it", || {
-            let answer = ask(&format!("create configmap without-{lost}"));
-            if answer.code == 0 { Ok(()) } else { Err(answer.err) }
+            let output = ask(&format!("create configmap without-{lost}"));
+            if output.code == 0 { Ok(()) } else { Err(output.err) }
         });
         let scaled = ask(&format!("scale deployment/web --replicas={}", 4 + i));
         assert_eq!(scaled.code, 0, "{}", scaled.err);
@@ -45,10 +45,10 @@ pub fn lose_each_api_server(cluster: &Cluster) {
         cluster.keelson(&["up"]);
         poll("it is back with what it missed", || {
             let (_, address) = &members[i];
-            let answer = kubectl.call(&format!(
+            let output = kubectl.call(&format!(
                 "--server=https://{address}:6443 --request-timeout=10s -n {n} get configmap without-{lost}"
             ));
-            if answer.code == 0 { Ok(()) } else { Err(answer.err) }
+            if output.code == 0 { Ok(()) } else { Err(output.err) }
         });
     }
 }
@@ -72,11 +72,11 @@ pub fn network(cluster: &Cluster) {
             .chain(["web".to_owned()])
         {
             poll("a page of another node", || {
-                let answer = kubectl.call(&format!("exec {from} -n {n} -- timeout 5 wget -q -O - http://{host}/"));
-                if answer.out.contains("Hello") {
+                let output = kubectl.call(&format!("exec {from} -n {n} -- timeout 5 wget -q -O - http://{host}/"));
+                if output.out.contains("Hello") {
                     Ok(())
                 } else {
-                    Err(format!("{from} -> {host}: {}", answer.err))
+                    Err(format!("{from} -> {host}: {}", output.err))
                 }
             });
         }
@@ -98,8 +98,8 @@ pub fn lose_a_node(cluster: &Cluster) {
     let lost = node();
     cluster.kill(&lost, "kubelet");
     poll("the node is not ready", || {
-        let said = kubectl.run(&format!("get node {lost}"));
-        said.contains("NotReady").then_some(()).ok_or(said)
+        let output = kubectl.run(&format!("get node {lost}"));
+        output.contains("NotReady").then_some(()).ok_or(output)
     });
     poll("the pod runs on another node", || {
         let pods = kubectl.run(&format!("get pods -n {n} -o wide"));
@@ -124,26 +124,26 @@ pub fn replace_member(cluster: &Cluster) {
             .arg(pki)
             .output();
         let output = output.expect("run keelson");
-        let said = if output.status.success() {
+        let printed = if output.status.success() {
             output.stdout
         } else {
             output.stderr
         };
-        (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+        (output.status.success(), String::from_utf8_lossy(&printed).into_owned())
     };
     let all_vote = || {
-        let (_, said) = member("list");
-        let good = said.matches(" leader\n").count() == 1 && said.matches(" follower\n").count() == 2;
-        good.then_some(()).ok_or(said)
+        let (_, printed) = member("list");
+        let good = printed.matches(" leader\n").count() == 1 && printed.matches(" follower\n").count() == 2;
+        good.then_some(()).ok_or(printed)
     };
     poll("all three are in", all_vote);
-    let (removed, said) = member("remove node-3");
-    assert!(!removed && said.contains("node-3 is still running"), "{said}");
+    let (removed, printed) = member("remove node-3");
+    assert!(!removed && printed.contains("node-3 is still running"), "{printed}");
     cluster.kill("node-3", "kube-apiserver");
     has(&member("list").1, &["node-1", "node-2", "node-3", "not responding"]);
     poll("it is out", || {
-        let (removed, said) = member("remove node-3");
-        if removed { Ok(()) } else { Err(said) }
+        let (removed, printed) = member("remove node-3");
+        if removed { Ok(()) } else { Err(printed) }
     });
     let (_, left) = member("list");
     assert!(left.lines().count() == 2 && !left.contains("node-3"), "{left}");

@@ -56,8 +56,8 @@ pub fn metrics(cluster: &Cluster) {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         since.expect("a time after 1970").as_secs()
     };
-    let asked = now();
-    eventually("another second", || now() > asked + 1);
+    let requested_at = now();
+    eventually("another second", || now() > requested_at + 1);
     assert_eq!(started(), Ok(first), "a container starts once");
 
     // The cluster's own monitoring has a certificate with a role.

@@ -77,13 +77,18 @@ pub fn interactive_pods(cluster: &Cluster) {
             let _ = std::io::Write::write_all(&mut stdin, b"hello\n");
         }
         let output = child.wait_with_output().expect("wait for kubectl");
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         let expected = if script.contains("again") {
             "hello\nagain\n"
         } else {
             "hello\n"
         };
-        assert_eq!(said, expected, "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        assert_eq!(
+            printed,
+            expected,
+            "{script}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     has(&kubectl.call(&format!("get pods -n {n}")).err, &["No resources found"]);
 }

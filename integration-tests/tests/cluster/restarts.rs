@@ -29,8 +29,8 @@ pub fn daemons(cluster: &Cluster) {
     }
     cluster.keelson(&["up"]);
     poll("the API answers with everything that it had", || {
-        let answer = kubectl.call(&format!("get deployment web -n {n}"));
-        if answer.code == 0 { Ok(()) } else { Err(answer.err) }
+        let output = kubectl.call(&format!("get deployment web -n {n}"));
+        if output.code == 0 { Ok(()) } else { Err(output.err) }
     });
     assert_eq!(containers(), before, "the same containers run on");
     k("scale deployment/web --replicas=3");

@@ -164,11 +164,11 @@ pub fn claims(cluster: &Cluster) {
     k("exec db-0 -- sh -c 'echo kept > /data/file'");
     k("delete pod db-0");
     poll("the pod has its data again", || {
-        let answer = kubectl.call(&format!("exec db-0 -n {n} -- cat /data/file"));
-        if answer.out == "kept\n" {
+        let output = kubectl.call(&format!("exec db-0 -n {n} -- cat /data/file"));
+        if output.out == "kept\n" {
             Ok(())
         } else {
-            Err(answer.err)
+            Err(output.err)
         }
     });
     assert_eq!(node(), before, "it follows its volume");

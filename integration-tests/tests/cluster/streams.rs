@@ -39,11 +39,11 @@ pub fn streams(cluster: &Cluster) {
     kubectl.run(&format!("wait --for=condition=Ready pod/p -n {n} --timeout=90s"));
     logs(cluster, &n);
 
-    let answer = kubectl.call(&format!(
+    let output = kubectl.call(&format!(
         "exec p -n {n} -c web -- sh -c 'echo out; echo err >&2; exit 3'"
     ));
-    assert_eq!((answer.out.as_str(), answer.code), ("out\n", 3), "{}", answer.err);
-    has(&answer.err, &["err\n", "exit code 3"]);
+    assert_eq!((output.out.as_str(), output.code), ("out\n", 3), "{}", output.err);
+    has(&output.err, &["err\n", "exit code 3"]);
     let echoed = kubectl.run_with(&format!("exec -i p -n {n} -c web -- cat"), "through standard input");
     assert_eq!(echoed, "through standard input", "half-closing standard input ends cat");
     // kubectl requests a TTY only if it has one. containerd may lose the output of a command that exits at once on a
@@ -148,9 +148,12 @@ fn port_forward(cluster: &Cluster, n: &str, websockets: &str) {
     for _ in 0..3 {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connect");
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n").expect("ask");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("read");
-        assert!(answer.starts_with("HTTP/1") && answer.contains("200 OK"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("read");
+        assert!(
+            response.starts_with("HTTP/1") && response.contains("200 OK"),
+            "{response}"
+        );
     }
     forward.kill().expect("end kubectl");
     forward.wait().expect("wait for kubectl");

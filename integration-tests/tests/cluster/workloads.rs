@@ -478,8 +478,8 @@ pub fn services(cluster: &Cluster) {
     let within = |command: &str| kubectl.call(&format!("exec client -n {n} -- {command}"));
     for name in ["web", "web.services", "web.services.svc.cluster.local"] {
         poll(name, || {
-            let answer = within(&format!("timeout 5 wget -q -O - http://{name}/"));
-            if answer.code == 0 { Ok(()) } else { Err(answer.err) }
+            let output = within(&format!("timeout 5 wget -q -O - http://{name}/"));
+            if output.code == 0 { Ok(()) } else { Err(output.err) }
         });
     }
     has(
@@ -489,15 +489,15 @@ pub fn services(cluster: &Cluster) {
     k("create service clusterip lonely --tcp=80:80");
     let lonely = k("get service lonely -o jsonpath={.spec.clusterIP}");
     poll("a service without endpoints refuses at once", || {
-        let answer = within(&format!("timeout 20 wget -q -O - http://{lonely}/"));
-        answer.err.contains("refused").then_some(()).ok_or(answer.err)
+        let output = within(&format!("timeout 20 wget -q -O - http://{lonely}/"));
+        output.err.contains("refused").then_some(()).ok_or(output.err)
     });
     let pod = k("get pods -l app=web -o jsonpath={.items[0].status.podIP}");
     kubectl.run_with(&format!("apply -n {n} -f -"), &selectorless_service(&pod));
     for name in ["database", "database-headless:8080"] {
         poll("a service whose endpoints were written by hand", || {
-            let answer = within(&format!("timeout 5 wget -q -O - http://{name}/"));
-            if answer.code == 0 { Ok(()) } else { Err(answer.err) }
+            let output = within(&format!("timeout 5 wget -q -O - http://{name}/"));
+            if output.code == 0 { Ok(()) } else { Err(output.err) }
         });
     }
 }

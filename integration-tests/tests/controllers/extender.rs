@@ -40,11 +40,11 @@ fn pod(name: &str, more: &Value) -> String {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string()
 }
 
-fn answer(verb: &str, asked: &Value, kubectl: &Kubectl) -> Value {
+fn answer(verb: &str, request: &Value, kubectl: &Kubectl) -> Value {
     let name_of = |node: &Value| node["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     match verb {
         "filter" => {
-            let nodes = asked["Nodes"]["items"].as_array().cloned().unwrap_or_default();
+            let nodes = request["Nodes"]["items"].as_array().cloned().unwrap_or_default();
             let (old, left): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| name_of(node) == "old");
             let failed: serde_json::Map<_, _> = old
                 .iter()
@@ -54,7 +54,7 @@ fn answer(verb: &str, asked: &Value, kubectl: &Kubectl) -> Value {
         }
         "prioritize" => json!([{"Host": "good", "Score": 0}, {"Host": "best", "Score": 10}]),
         "preempt" => {
-            let victims = asked["NodeNameToVictims"].as_object().cloned().unwrap_or_default();
+            let victims = request["NodeNameToVictims"].as_object().cloned().unwrap_or_default();
             let victims = victims
                 .into_iter()
                 .filter(|(node, _)| node == "good")
@@ -67,10 +67,10 @@ fn answer(verb: &str, asked: &Value, kubectl: &Kubectl) -> Value {
         _ => {
             let binding = json!({
                 "apiVersion": "v1", "kind": "Binding",
-                "metadata": {"name": asked["PodName"], "annotations": {"bound-by": "extender"}},
-                "target": {"kind": "Node", "name": asked["Node"]},
+                "metadata": {"name": request["PodName"], "annotations": {"bound-by": "extender"}},
+                "target": {"kind": "Node", "name": request["Node"]},
             });
-            let name = asked["PodName"].as_str().unwrap_or_default();
+            let name = request["PodName"].as_str().unwrap_or_default();
             let path = format!("create --raw /api/v1/namespaces/default/pods/{name}/binding -f -");
             kubectl.run_with(&path, &binding.to_string());
             json!({"Error": ""})
@@ -94,14 +94,14 @@ fn serve_extender(plane: &ControlPlane, listener: TcpListener, heard: &ExtenderR
         async move {
             let verb = request.uri().path().trim_start_matches("/gpu/").to_owned();
             let body = request.into_body().collect().await.expect("a body").to_bytes();
-            let asked: Value = serde_json::from_slice(&body).expect("JSON");
-            let told = tokio::task::spawn_blocking(move || {
-                let told = answer(&verb, &asked, &kubectl);
-                heard.lock().expect("a lock").push((verb, asked));
-                told
+            let request: Value = serde_json::from_slice(&body).expect("JSON");
+            let response = tokio::task::spawn_blocking(move || {
+                let response = answer(&verb, &request, &kubectl);
+                heard.lock().expect("a lock").push((verb, request));
+                response
             });
-            let told = told.await.expect("an answer").to_string();
-            Ok::<_, Infallible>(Response::new(Full::from(Bytes::from(told))))
+            let response = response.await.expect("an answer").to_string();
+            Ok::<_, Infallible>(Response::new(Full::from(Bytes::from(response))))
         }
     };
     runtime.spawn(serve(
@@ -177,5 +177,9 @@ fn extender_filters_preempts_and_binds() {
     wait_for_field(&kubectl, "pod urgent", "{.spec.nodeName}", "good");
     let heard = heard.lock().expect("a lock");
     let verbs = ["filter", "prioritize", "bind", "preempt"];
-    assert!(verbs.iter().all(|verb| heard.iter().any(|(known, _)| known == verb)));
+    assert!(
+        verbs
+            .iter()
+            .all(|verb| heard.iter().any(|(heard_verb, _)| heard_verb == verb))
+    );
 }

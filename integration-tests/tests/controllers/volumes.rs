@@ -60,8 +60,10 @@ fn volume_is_reattached_when_its_pod_moves() {
     let in_use = "kubernetes.io/csi/csi.example.com^vol-1";
     wait_for_field(&kubectl, "node/one", "{.status.volumesAttached[*].name}", in_use);
 
-    let told = format!(r#"{{"status":{{"volumesInUse":["{in_use}"]}}}}"#);
-    kubectl.run(&format!("patch node one --subresource=status --type=merge -p '{told}'"));
+    let patch = format!(r#"{{"status":{{"volumesInUse":["{in_use}"]}}}}"#);
+    kubectl.run(&format!(
+        "patch node one --subresource=status --type=merge -p '{patch}'"
+    ));
     kubectl.run_with("create -f -", &pod("b", "two"));
     let events = "{.items[?(@.reason==\"FailedAttachVolume\")].involvedObject.name}";
     wait_for_field(&kubectl, "events", events, "b");
@@ -69,8 +71,10 @@ fn volume_is_reattached_when_its_pod_moves() {
     kubectl.run("delete pod a --force --grace-period=0");
     // The volume stays attached until its node stops using it, and the other node waits.
     wait_for_field(&kubectl, "volumeattachments", nodes, "one");
-    let told = r#"{"status":{"volumesInUse":null}}"#;
-    kubectl.run(&format!("patch node one --subresource=status --type=merge -p '{told}'"));
+    let patch = r#"{"status":{"volumesInUse":null}}"#;
+    kubectl.run(&format!(
+        "patch node one --subresource=status --type=merge -p '{patch}'"
+    ));
     wait_for_field(&kubectl, "volumeattachments", nodes, "two");
     wait_for_field(&kubectl, "node/one", "{.status.volumesAttached[*].name}", "");
     kubectl.run("delete pod b --force --grace-period=0");

@@ -29,7 +29,7 @@ pub fn use_simulated_clock() {
 
 /// Simulated milliseconds since the start.
 pub fn elapsed() -> u128 {
-    STARTED.get().map_or(0, |begun| begun.elapsed().as_millis())
+    STARTED.get().map_or(0, |started| started.elapsed().as_millis())
 }
 
 /// # Safety
@@ -38,8 +38,8 @@ pub fn elapsed() -> u128 {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
     match STARTED.get().filter(|_| clock == libc::CLOCK_REALTIME) {
-        Some(begun) => {
-            let passed = begun.elapsed();
+        Some(started) => {
+            let passed = started.elapsed();
             let now = timespec {
                 tv_sec: EPOCH + i64::try_from(passed.as_secs()).unwrap_or(0),
                 tv_nsec: c_long::from(passed.subsec_nanos()),

@@ -95,7 +95,7 @@ impl InvariantChecker {
     }
 
     pub fn check(&mut self, store: &ModelStore, change: &StoreWrite) {
-        let (resource, value) = (change.place.resource, &change.new.value);
+        let (resource, value) = (change.key.resource, &change.new.value);
         let revision = change.revision;
         let uid = uid(&change.new).to_owned();
         let wants = |path: &str| value.at(path).and_then(Value::as_i64).unwrap_or(1);
@@ -137,8 +137,8 @@ impl InvariantChecker {
     }
 
     fn raise(&mut self, uid: &str, most: i64) {
-        let known = self.most.entry(uid.to_owned()).or_insert(most);
-        *known = (*known).max(most);
+        let limit = self.most.entry(uid.to_owned()).or_insert(most);
+        *limit = (*limit).max(most);
     }
 
     fn check_pod(&mut self, store: &ModelStore, change: &StoreWrite) {
@@ -159,7 +159,7 @@ impl InvariantChecker {
         if !node.is_empty() && items(pod, "/status/conditions").iter().any(is_refused) {
             self.record_violation(
                 revision,
-                format!("{} is on {node}, and says that it fits nowhere", change.place.name),
+                format!("{} is on {node}, and says that it fits nowhere", change.key.name),
             );
         }
         if !node.is_empty() && !was_bound {
@@ -227,7 +227,7 @@ impl InvariantChecker {
 
     /// With ordered pod management, a pod waits for its predecessors.
     fn check_order(&mut self, store: &ModelStore, change: &StoreWrite) {
-        let (name, owner) = (&change.place.name, controller(&change.new.value).1);
+        let (name, owner) = (&change.key.name, controller(&change.new.value).1);
         let set = store
             .all(resource_of::<StatefulSet>())
             .find(|(_, set)| uid(set) == owner);
@@ -236,11 +236,11 @@ impl InvariantChecker {
             return;
         };
         for before in 0..ordinal.parse().unwrap_or(0) {
-            let place = StoreKey {
+            let key = StoreKey {
                 name: format!("{set}-{before}"),
-                ..change.place.clone()
+                ..change.key.clone()
             };
-            if !store.get(&place).is_ok_and(|pod| is_available(&pod.value)) {
+            if !store.get(&key).is_ok_and(|pod| is_available(&pod.value)) {
                 self.record_violation(change.revision, format!("{name} is made before {before} is ready"));
             }
         }
@@ -281,11 +281,11 @@ fn is_to_stay(store: &ModelStore, deployment: &str) -> bool {
     let found = store
         .all(resource_of::<Deployment>())
         .find(|(_, it)| uid(it) == deployment);
-    found.is_some_and(|(place, it)| {
+    found.is_some_and(|(key, it)| {
         let namespace = StoreKey {
             resource: resource_of::<Namespace>(),
             namespace: String::new(),
-            name: place.namespace.clone(),
+            name: key.namespace.clone(),
         };
         !is_deleting(&it.value) && store.get(&namespace).is_ok_and(|it| !is_deleting(&it.value))
     })
@@ -301,9 +301,9 @@ fn min_available(deployment: &Value) -> i64 {
 pub fn check_converged(store: &ModelStore) -> Vec<String> {
     let mut wrong = Vec::new();
     let uids: HashSet<&str> = store.objects.values().map(|stored| uid(stored)).collect();
-    for (place, stored) in &store.objects {
-        let (what, value) = (&resources::all()[place.resource].resource, &stored.value);
-        let name = format!("{what} {}/{}", place.namespace, place.name);
+    for (key, stored) in &store.objects {
+        let (what, value) = (&resources::all()[key.resource].resource, &stored.value);
+        let name = format!("{what} {}/{}", key.namespace, key.name);
         if is_deleting(value) {
             wrong.push(format!(
                 "{name} is deleted and does not go: {}",
@@ -321,7 +321,7 @@ pub fn check_converged(store: &ModelStore) -> Vec<String> {
         let pods = || pods_of(store, uid(stored)).filter(|pod| !is_deleting(pod) && !has_ended(pod));
         let ready = || pods().filter(|pod| is_ready(pod)).count() as i64;
         let wanted = number(value, "/spec/replicas");
-        let is = |resource| place.resource == resource;
+        let is = |resource| key.resource == resource;
         if is(resource_of::<Deployment>()) {
             let counts = ["replicas", "updatedReplicas", "availableReplicas"];
             let counts = counts.map(|count| number(value, &format!("/status/{count}")));
@@ -373,5 +373,5 @@ pub fn check_converged(store: &ModelStore) -> Vec<String> {
 }
 
 pub fn names<K: Object>(store: &ModelStore) -> Vec<StoreKey> {
-    store.all(resource_of::<K>()).map(|(place, _)| place.clone()).collect()
+    store.all(resource_of::<K>()).map(|(key, _)| key.clone()).collect()
 }

@@ -69,19 +69,19 @@ impl SimulatedKubelets {
         store.actor = "kubelet".into();
         let nodes: Vec<String> = store
             .all(resource_of::<Node>())
-            .map(|(place, _)| place.name.clone())
+            .map(|(store_key, _)| store_key.name.clone())
             .collect();
         self.running.retain(|_, (_, node)| nodes.contains(node));
         let pods: Vec<(StoreKey, Value)> = store
             .all(resource_of::<Pod>())
-            .map(|(place, pod)| (place.clone(), pod.value.clone()))
+            .map(|(store_key, pod)| (store_key.clone(), pod.value.clone()))
             .filter(|(_, pod)| nodes.iter().any(|node| node == text(pod, "/spec/nodeName")))
             .collect();
         // A force-deleted pod stops a little later.
         let is_there = |(namespace, name): &(String, String), uid: &str| {
-            let same = |(place, pod): &&(StoreKey, Value)| {
-                place.namespace == *namespace
-                    && place.name == *name
+            let same = |(store_key, pod): &&(StoreKey, Value)| {
+                store_key.namespace == *namespace
+                    && store_key.name == *name
                     && text(pod, "/metadata/uid") == uid
                     && !has_ended(pod)
             };
@@ -91,19 +91,19 @@ impl SimulatedKubelets {
         self.running
             .retain(|key, (uid, _)| is_there(key, uid) || rng.random_ratio(1, 2));
         let mut is_busy = false;
-        for (place, pod) in pods {
+        for (store_key, pod) in pods {
             if !is_settled(&pod) {
                 is_busy = true;
                 if self.rng.random_ratio(1, 2) {
-                    self.advance(&mut store, &place, &pod);
+                    self.advance(&mut store, &store_key, &pod);
                 }
             }
         }
         is_busy
     }
 
-    fn advance(&mut self, store: &mut ModelStore, place: &StoreKey, pod: &Value) {
-        let key = (place.namespace.clone(), place.name.clone());
+    fn advance(&mut self, store: &mut ModelStore, store_key: &StoreKey, pod: &Value) {
+        let key = (store_key.namespace.clone(), store_key.name.clone());
         let uid = text(pod, "/metadata/uid").to_owned();
         if !pod["metadata"]["deletionTimestamp"].is_null() {
             let runs = self.running.get(&key).is_some_and(|(running, _)| *running == uid);
@@ -114,30 +114,30 @@ impl SimulatedKubelets {
                 } else {
                     ["Failed", "Succeeded"][usize::from(self.rng.random_ratio(1, 3))]
                 };
-                write_status(store, place, pod, phase, false);
+                write_status(store, store_key, pod, phase, false);
             }
             let now = DeleteOptions {
                 uid,
                 grace: Some(0),
                 ..Default::default()
             };
-            let _ = store.delete(place, &now);
+            let _ = store.delete(store_key, &now);
             return;
         }
         store.requests += 1;
         if !pod["spec"]["securityContext"]["sysctls"].is_null() {
             // No sysctl is allowed here, so admission rejects the pod.
-            return write_status(store, place, pod, "Failed", false);
+            return write_status(store, store_key, pod, "Failed", false);
         }
         if text(pod, "/status/phase") == "Pending" {
             let other = self
                 .running
                 .insert(key, (uid.clone(), text(pod, "/spec/nodeName").to_owned()));
             if let Some((other, node)) = other.filter(|(other, _)| *other != uid && !had_terminated(store, other)) {
-                let what = format!("{} runs as {uid}, and as {other} on {node}", place.name);
+                let what = format!("{} runs as {uid}, and as {other} on {node}", store_key.name);
                 store.rules.broken.push(what);
             }
-            return write_status(store, place, pod, "Running", false);
+            return write_status(store, store_key, pod, "Running", false);
         }
         if text(pod, "/spec/restartPolicy") == "Never" {
             let phase = if self.rng.random_ratio(1, 5) {
@@ -146,9 +146,9 @@ impl SimulatedKubelets {
                 "Succeeded"
             };
             self.running.remove(&key);
-            return write_status(store, place, pod, phase, false);
+            return write_status(store, store_key, pod, phase, false);
         }
-        write_status(store, place, pod, "Running", true);
+        write_status(store, store_key, pod, "Running", true);
     }
 }
 
@@ -170,7 +170,7 @@ fn is_settled(pod: &Value) -> bool {
     }
 }
 
-pub fn write_status(store: &mut ModelStore, place: &StoreKey, pod: &Value, phase: &str, is_ready: bool) {
+pub fn write_status(store: &mut ModelStore, key: &StoreKey, pod: &Value, phase: &str, is_ready: bool) {
     let mut new = pod.clone();
     let ready = if is_ready { "True" } else { "False" };
     let mut container = json!({"name": "main", "image": "i", "imageID": "i", "ready": is_ready, "restartCount": 0});
@@ -184,5 +184,5 @@ pub fn write_status(store: &mut ModelStore, place: &StoreKey, pod: &Value, phase
         "conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": now()}],
         "containerStatuses": [container],
     });
-    let _ = store.update(place, Subresource::Status, new);
+    let _ = store.update(key, Subresource::Status, new);
 }

@@ -166,7 +166,7 @@ impl Simulation {
 
     /// Completes when there are no more writes.
     async fn wait_for_convergence(&self) {
-        let begun = determinism::elapsed();
+        let started = determinism::elapsed();
         loop {
             let before = self.store.lock().requests;
             tokio::time::sleep(Duration::from_secs(60)).await;
@@ -182,7 +182,7 @@ impl Simulation {
                 return;
             }
             assert!(
-                determinism::elapsed() - begun < CONVERGENCE_TIMEOUT.as_millis(),
+                determinism::elapsed() - started < CONVERGENCE_TIMEOUT.as_millis(),
                 "there is no rest"
             );
         }
@@ -290,8 +290,8 @@ fn simulation_keeps_workload_invariants_and_converges() {
                     .env(SEED, seed.to_string())
                     .output();
                 let run = run.expect("run this program");
-                let said = String::from_utf8_lossy(&run.stderr);
-                let lines: Vec<&str> = said.lines().collect();
+                let output = String::from_utf8_lossy(&run.stderr);
+                let lines: Vec<&str> = output.lines().collect();
                 let end = lines
                     .iter()
                     .position(|line| line.contains(" people: "))

@@ -46,10 +46,10 @@ fn apply_steps(store: &mut ModelStore, steps: &[Value]) {
     for step in steps {
         let with = &step["with"];
         let outcome = if let Some(object) = step["create"].as_str() {
-            let (place, mut value) = (parse_key(object), json!({"metadata": {}}));
+            let (key, mut value) = (parse_key(object), json!({"metadata": {}}));
             api::patch::merge_patch(&mut value, &if with.is_null() { json!({}) } else { with.clone() });
-            value["metadata"]["name"] = place.name.into();
-            store.create(place.resource, &place.namespace, value).map(drop)
+            value["metadata"]["name"] = key.name.into();
+            store.create(key.resource, &key.namespace, value).map(drop)
         } else if let Some(object) = step["patch"].as_str() {
             let (part, change) = (Subresource::parse(text(step, "/part")), with.to_string());
             store

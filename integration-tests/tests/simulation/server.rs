@@ -88,19 +88,19 @@ impl Selection {
         })
     }
 
-    fn has(&self, place: &StoreKey, stored: &StoredObject) -> bool {
+    fn has(&self, store_key: &StoreKey, stored: &StoredObject) -> bool {
         let labels = stored.value["metadata"]["labels"].as_object().into_iter().flatten();
         let labels = labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or("").to_owned()));
         let field = |path: &str| Some(text(&stored.value, &format!("/{}", path.replace('.', "/"))));
-        (self.namespace.is_empty() || self.namespace == place.namespace)
+        (self.namespace.is_empty() || self.namespace == store_key.namespace)
             && (self.labels.is_empty() || self.labels.matches(&labels.collect()))
             && self.fields.matches(field)
     }
 
     /// The watch event for a write, if it concerns this selection.
     fn event(&self, change: &StoreWrite) -> Option<pb::WatchEvent> {
-        let was_in = change.old.as_ref().is_some_and(|old| self.has(&change.place, old));
-        let is_in = !change.is_removal && self.has(&change.place, &change.new);
+        let was_in = change.old.as_ref().is_some_and(|old| self.has(&change.key, old));
+        let is_in = !change.is_removal && self.has(&change.key, &change.new);
         let kind = match (was_in, is_in) {
             (false, false) => return None,
             (false, true) => pb::EventType::Added,
@@ -166,8 +166,8 @@ impl SimulatedConnection {
         self.rng.lock().random_ratio(1, of)
     }
 
-    async fn delay(&self, most: u64) {
-        let time = self.rng.lock().random_range(0..=most);
+    async fn delay(&self, max_delay: u64) {
+        let time = self.rng.lock().random_range(0..=max_delay);
         tokio::time::sleep(Duration::from_millis(time)).await;
         if self.is_dead() {
             std::future::pending::<()>().await;
@@ -193,9 +193,9 @@ impl SimulatedConnection {
         if self.weather.is_windy.load(Ordering::Relaxed) && self.one_in(50) {
             return Err(Status::unavailable("the wind"));
         }
-        let answer = read(&self.store.lock());
+        let response = read(&self.store.lock());
         self.delay(10).await;
-        answer.map_err(|error| status(&error))
+        response.map_err(|error| status(&error))
     }
 
     async fn write<T>(&self, write: impl FnOnce(&mut ModelStore) -> Result<T, Error> + Send) -> Result<T, Status> {
@@ -204,20 +204,20 @@ impl SimulatedConnection {
         if self.weather.is_windy.load(Ordering::Relaxed) && self.one_in(25) {
             return Err(Status::unavailable("the wind"));
         }
-        let answer = {
+        let response = {
             let mut store = self.store.lock();
             store.actor.clone_from(&self.name);
             store.requests += 1;
             write(&mut store)
         };
-        if answer.is_ok() && self.writes_left.fetch_sub(1, Ordering::Relaxed) == 1 {
+        if response.is_ok() && self.writes_left.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.is_dead.store(true, Ordering::Relaxed);
         }
         self.delay(30).await;
         if self.weather.is_stormy.load(Ordering::Relaxed) && self.one_in(25) {
             return Err(Status::unavailable("the storm"));
         }
-        answer.map_err(|error| status(&error))
+        response.map_err(|error| status(&error))
     }
 
     /// Sends the events after `revision`, in order but delayed, until the watch closes.
@@ -306,9 +306,9 @@ impl Cluster for SimulatedApiService {
 
     async fn get(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::ObjectReply> {
         let request = request.into_inner();
-        let place = object_key(request.resource, request.namespace, request.name)?;
+        let key = object_key(request.resource, request.namespace, request.name)?;
         self.0.ask().await?;
-        self.0.read(|store| store.get(&place)).await.map(object)
+        self.0.read(|store| store.get(&key)).await.map(object)
     }
 
     async fn list(&self, request: Request<pb::ListRequest>) -> RpcResult<Self::ListStream> {
@@ -318,7 +318,7 @@ impl Cluster for SimulatedApiService {
         let list = |store: &ModelStore| {
             let chosen = store
                 .all(selection.resource)
-                .filter(|(place, stored)| selection.has(place, stored));
+                .filter(|(key, stored)| selection.has(key, stored));
             Ok(pb::ListReply {
                 objects: chosen.map(|(_, stored)| stored.bytes.clone()).collect(),
                 resource_version: store.revision.to_string(),
@@ -354,10 +354,10 @@ impl Cluster for SimulatedApiService {
 
     async fn update(&self, request: Request<pb::UpdateRequest>) -> RpcResult<pb::ObjectReply> {
         let request = request.into_inner();
-        let place = object_key(request.resource, request.namespace, request.name)?;
+        let key = object_key(request.resource, request.namespace, request.name)?;
         let update = |store: &mut ModelStore| {
-            let value = value(&resources::all()[place.resource], &request.object)?;
-            store.update(&place, Subresource::parse(&request.subresource), value)
+            let value = value(&resources::all()[key.resource], &request.object)?;
+            store.update(&key, Subresource::parse(&request.subresource), value)
         };
         self.0.write(update).await.map(object)
     }
@@ -369,9 +369,9 @@ impl Cluster for SimulatedApiService {
             pb::PatchType::Merge => PatchType::Merge,
             _ => PatchType::Strategic,
         };
-        let place = object_key(request.resource, request.namespace, request.name)?;
+        let key = object_key(request.resource, request.namespace, request.name)?;
         let part = Subresource::parse(&request.subresource);
-        let patch = |store: &mut ModelStore| store.patch(&place, part, how, &request.patch);
+        let patch = |store: &mut ModelStore| store.patch(&key, part, how, &request.patch);
         self.0.write(patch).await.map(object)
     }
 
@@ -384,8 +384,8 @@ impl Cluster for SimulatedApiService {
             propagation: request.propagation_policy,
             grace: request.grace_period_seconds,
         };
-        let place = object_key(request.resource, request.namespace, request.name)?;
-        let (stored, gone) = self.0.write(|store| store.delete(&place, &how)).await?;
+        let key = object_key(request.resource, request.namespace, request.name)?;
+        let (stored, gone) = self.0.write(|store| store.delete(&key, &how)).await?;
         Ok(Response::new(pb::DeleteReply {
             object: stored.bytes.clone(),
             gone,
@@ -407,10 +407,10 @@ impl Cluster for SimulatedApiService {
         let delete = |store: &mut ModelStore| {
             let chosen = store
                 .all(selection.resource)
-                .filter(|(place, stored)| selection.has(place, stored));
-            let chosen: Vec<StoreKey> = chosen.map(|(place, _)| place.clone()).collect();
-            for place in &chosen {
-                store.delete(place, &how)?;
+                .filter(|(key, stored)| selection.has(key, stored));
+            let chosen: Vec<StoreKey> = chosen.map(|(key, _)| key.clone()).collect();
+            for key in &chosen {
+                store.delete(key, &how)?;
             }
             Ok(chosen.len() as i64)
         };
@@ -422,12 +422,12 @@ impl Cluster for SimulatedApiService {
         let bindings = request.into_inner().bindings;
         let bind = |store: &mut ModelStore| {
             let bound = bindings.into_iter().map(|binding| {
-                let place = StoreKey {
+                let key = StoreKey {
                     resource: crate::store::resource_of::<api::core::v1::Pod>(),
                     namespace: binding.namespace,
                     name: binding.name,
                 };
-                outcome(store.bind(&place, &binding.uid, &binding.node))
+                outcome(store.bind(&key, &binding.uid, &binding.node))
             });
             Ok(bound.collect())
         };
@@ -441,12 +441,12 @@ impl Cluster for SimulatedApiService {
         let update = |store: &mut ModelStore| {
             let written = request.objects.iter().map(|object| {
                 let value = value(&resources::all()[at], object)?;
-                let place = StoreKey {
+                let key = StoreKey {
                     resource: at,
                     namespace: text(&value, "/metadata/namespace").to_owned(),
                     name: text(&value, "/metadata/name").to_owned(),
                 };
-                store.update(&place, Subresource::Status, value).map(drop)
+                store.update(&key, Subresource::Status, value).map(drop)
             });
             Ok(written.map(outcome).collect())
         };

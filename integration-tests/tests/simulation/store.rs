@@ -40,7 +40,7 @@ pub struct StoredObject {
 #[derive(Debug)]
 pub struct StoreWrite {
     pub revision: u64,
-    pub place: StoreKey,
+    pub key: StoreKey,
     pub old: Option<Arc<StoredObject>>,
     /// The current state, or the last one for a removal.
     pub new: Arc<StoredObject>,
@@ -160,9 +160,9 @@ impl ModelStore {
         self.objects.range(from(resource)..from(resource + 1))
     }
 
-    pub fn get(&self, place: &StoreKey) -> Result<Arc<StoredObject>, Error> {
-        let missing = || Error::not_found(&resource(&resources::all()[place.resource]), &place.name);
-        self.objects.get(place).cloned().ok_or_else(missing)
+    pub fn get(&self, key: &StoreKey) -> Result<Arc<StoredObject>, Error> {
+        let missing = || Error::not_found(&resource(&resources::all()[key.resource]), &key.name);
+        self.objects.get(key).cloned().ok_or_else(missing)
     }
 
     pub fn create(&mut self, at: usize, namespace: &str, mut value: Value) -> Result<Arc<StoredObject>, Error> {
@@ -179,13 +179,13 @@ impl ModelStore {
             self.admit(info, namespace, &name)?;
         }
         self.review("create", at, &mut value)?;
-        let place = StoreKey {
+        let key = StoreKey {
             resource: at,
             namespace: namespace.to_owned(),
             name,
         };
-        if self.objects.contains_key(&place) {
-            return Err(Error::already_exists(&resource(info), &place.name));
+        if self.objects.contains_key(&key) {
+            return Err(Error::already_exists(&resource(info), &key.name));
         }
         let metadata = &mut value["metadata"];
         // Test cases may set UIDs and creation times themselves.
@@ -197,7 +197,7 @@ impl ModelStore {
             metadata["namespace"] = namespace.into();
         }
         set_defaults(info, &uid, &mut value);
-        Ok(self.write(place, value, "create"))
+        Ok(self.write(key, value, "create"))
     }
 
     fn review(&mut self, verb: &str, resource: usize, object: &mut Value) -> Result<(), Error> {
@@ -225,14 +225,14 @@ impl ModelStore {
         Err(error)
     }
 
-    pub fn update(&mut self, place: &StoreKey, part: Subresource, value: Value) -> Result<Arc<StoredObject>, Error> {
-        let info = &resources::all()[place.resource];
-        let current = self.get(place)?;
+    pub fn update(&mut self, key: &StoreKey, part: Subresource, value: Value) -> Result<Arc<StoredObject>, Error> {
+        let info = &resources::all()[key.resource];
+        let current = self.get(key)?;
         for field in ["/metadata/uid", "/metadata/resourceVersion"] {
             let meant = text(&value, field);
             if !meant.is_empty() && meant != text(&current.value, field) {
                 let why = "the object has been modified; please apply your changes to the latest version and try again";
-                return Err(Error::conflict(&resource(info), &place.name, why));
+                return Err(Error::conflict(&resource(info), &key.name, why));
             }
         }
         let old = &current.value;
@@ -242,7 +242,7 @@ impl ModelStore {
             Subresource::Finalize => with(old, "spec", value["spec"].clone()),
         };
         if part == Subresource::All {
-            self.review("update", place.resource, &mut new)?;
+            self.review("update", key.resource, &mut new)?;
         }
         for field in [
             "uid",
@@ -264,18 +264,18 @@ impl ModelStore {
         if !is_same && part == Subresource::All && spec_changed(old, &new) {
             new["metadata"]["generation"] = (old["metadata"]["generation"].as_i64().unwrap_or(1) + 1).into();
         }
-        self.write_or_remove(place, &current, new, is_same, "update")
+        self.write_or_remove(key, &current, new, is_same, "update")
     }
 
     pub fn patch(
         &mut self,
-        place: &StoreKey,
+        key: &StoreKey,
         part: Subresource,
         how: PatchType,
         change: &[u8],
     ) -> Result<Arc<StoredObject>, Error> {
-        let info = &resources::all()[place.resource];
-        let current = self.get(place)?;
+        let info = &resources::all()[key.resource];
+        let current = self.get(key)?;
         let unreadable = |error: &dyn std::fmt::Display| Error::bad_request(error.to_string());
         let parsed = || codec::parse_json(change).map_err(|error| unreadable(&error));
         let new = match how {
@@ -289,13 +289,13 @@ impl ModelStore {
                 patch::strategic_merge(info.message, &current.value, &parsed()?).map_err(|error| unreadable(&error))?
             }
         };
-        self.update(place, part, new)
+        self.update(key, part, new)
     }
 
     /// Returns the object's current or last state, and whether it was removed.
-    pub fn delete(&mut self, place: &StoreKey, how: &DeleteOptions) -> Result<(Arc<StoredObject>, bool), Error> {
-        let info = &resources::all()[place.resource];
-        let current = self.get(place)?;
+    pub fn delete(&mut self, key: &StoreKey, how: &DeleteOptions) -> Result<(Arc<StoredObject>, bool), Error> {
+        let info = &resources::all()[key.resource];
+        let current = self.get(key)?;
         for (field, meant) in [
             ("/metadata/uid", &how.uid),
             ("/metadata/resourceVersion", &how.resource_version),
@@ -303,13 +303,13 @@ impl ModelStore {
             if !meant.is_empty() && meant != text(&current.value, field) {
                 return Err(Error::conflict(
                     &resource(info),
-                    &place.name,
+                    &key.name,
                     "a precondition does not hold",
                 ));
             }
         }
         let mut new = current.value.clone();
-        self.review("delete", place.resource, &mut new)?;
+        self.review("delete", key.resource, &mut new)?;
         let mut finalizers: Vec<Value> = items(&new, "/metadata/finalizers").to_vec();
         if !how.propagation.is_empty() {
             finalizers.retain(|it| it != "orphan" && it != "foregroundDeletion");
@@ -334,29 +334,29 @@ impl ModelStore {
         if info.kind == "Namespace" {
             new["status"]["phase"] = "Terminating".into();
         }
-        let stored = self.write_or_remove(place, &current, new, is_same, "delete")?;
-        Ok((stored, !self.objects.contains_key(place)))
+        let stored = self.write_or_remove(key, &current, new, is_same, "delete")?;
+        Ok((stored, !self.objects.contains_key(key)))
     }
 
-    pub fn bind(&mut self, place: &StoreKey, uid: &str, node: &str) -> Result<(), Error> {
-        let pod = self.get(place)?;
+    pub fn bind(&mut self, key: &StoreKey, uid: &str, node: &str) -> Result<(), Error> {
+        let pod = self.get(key)?;
         let taken = !text(&pod.value, "/spec/nodeName").is_empty();
         if taken || text(&pod.value, "/metadata/uid") != uid || !pod.value["metadata"]["deletionTimestamp"].is_null() {
             let pods = GroupResource::new("", "pods");
-            return Err(Error::conflict(&pods, &place.name, "it cannot be bound"));
+            return Err(Error::conflict(&pods, &key.name, "it cannot be bound"));
         }
         let mut new = pod.value.clone();
-        self.review("bind", place.resource, &mut new)?;
+        self.review("bind", key.resource, &mut new)?;
         new["spec"]["nodeName"] = node.into();
         new["status"]["conditions"] = serde_json::json!([{"type": "PodScheduled", "status": "True"}]);
-        self.write(place.clone(), new, "bind");
+        self.write(key.clone(), new, "bind");
         Ok(())
     }
 
     /// Writes an object, or removes it once no finalizer or grace period holds it.
     fn write_or_remove(
         &mut self,
-        place: &StoreKey,
+        key: &StoreKey,
         old: &Arc<StoredObject>,
         new: Value,
         is_same: bool,
@@ -365,19 +365,19 @@ impl ModelStore {
         let is_held = new["metadata"]["deletionTimestamp"].is_null()
             || !items(&new, "/metadata/finalizers").is_empty()
             || new["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0) > 0
-            || (place.resource == resource_of::<api::core::v1::Namespace>()
+            || (key.resource == resource_of::<api::core::v1::Namespace>()
                 && !items(&new, "/spec/finalizers").is_empty());
         Ok(match (is_held, is_same) {
-            (false, _) => self.remove(place, new),
+            (false, _) => self.remove(key, new),
             (true, true) => old.clone(),
-            (true, false) => self.write(place.clone(), new, verb),
+            (true, false) => self.write(key.clone(), new, verb),
         })
     }
 
-    fn stamp(&mut self, place: &StoreKey, mut value: Value) -> Arc<StoredObject> {
+    fn stamp(&mut self, key: &StoreKey, mut value: Value) -> Arc<StoredObject> {
         self.revision += 1;
         value["metadata"]["resourceVersion"] = self.revision.to_string().into();
-        let message = resources::all()[place.resource].message;
+        let message = resources::all()[key.resource].message;
         let bytes = codec::value_to_proto(message, &value).expect("an object");
         // Keep the decoded form, so later comparisons match what clients read.
         let value = codec::proto_to_value(message, &bytes).expect("an object");
@@ -387,32 +387,32 @@ impl ModelStore {
         })
     }
 
-    fn write(&mut self, place: StoreKey, value: Value, verb: &str) -> Arc<StoredObject> {
-        let new = self.stamp(&place, value);
-        let old = self.objects.insert(place.clone(), new.clone());
-        self.publish(place, old, new.clone(), false, verb);
+    fn write(&mut self, key: StoreKey, value: Value, verb: &str) -> Arc<StoredObject> {
+        let new = self.stamp(&key, value);
+        let old = self.objects.insert(key.clone(), new.clone());
+        self.publish(key, old, new.clone(), false, verb);
         new
     }
 
-    fn remove(&mut self, place: &StoreKey, value: Value) -> Arc<StoredObject> {
-        let last = self.stamp(place, value);
-        let old = self.objects.remove(place);
-        self.publish(place.clone(), old, last.clone(), true, "remove");
+    fn remove(&mut self, key: &StoreKey, value: Value) -> Arc<StoredObject> {
+        let last = self.stamp(key, value);
+        let old = self.objects.remove(key);
+        self.publish(key.clone(), old, last.clone(), true, "remove");
         last
     }
 
     fn publish(
         &mut self,
-        place: StoreKey,
+        key: StoreKey,
         old: Option<Arc<StoredObject>>,
         new: Arc<StoredObject>,
         is_removal: bool,
         verb: &str,
     ) {
-        let info = &resources::all()[place.resource];
+        let info = &resources::all()[key.resource];
         let change = Arc::new(StoreWrite {
             revision: self.revision,
-            place,
+            key,
             old,
             new,
             is_removal,
@@ -425,7 +425,7 @@ impl ModelStore {
             rules.check(self, &change);
             self.rules = rules;
         }
-        let resource = change.place.resource;
+        let resource = change.key.resource;
         self.changes[resource].push(change);
         self.news[resource].send_replace(self.changes[resource].len());
     }
@@ -442,7 +442,7 @@ impl ModelStore {
                 "finalizers": value["metadata"]["finalizers"], "deleted": value["metadata"]["deletionTimestamp"],
             }),
         };
-        let StoreKey { namespace, name, .. } = &change.place;
+        let StoreKey { namespace, name, .. } = &change.key;
         let (revision, actor) = (change.revision, &self.actor);
         format!(
             "{seconds:9.3} {revision:6} {actor}: {verb} {} {namespace}/{name} {facts}",

@@ -141,12 +141,10 @@ impl SimulatedCluster {
                 let mut store = store.lock();
                 store.actor = "competitor".into();
                 let all = store.all(resource_of::<K>());
-                let all: Vec<_> = all
-                    .map(|(place, stored)| (place.clone(), stored.value.clone()))
-                    .collect();
-                for (place, mut object) in all {
+                let all: Vec<_> = all.map(|(key, stored)| (key.clone(), stored.value.clone())).collect();
+                for (key, mut object) in all {
                     change(&mut object);
-                    store.update(&place, part, object).expect("update");
+                    store.update(&key, part, object).expect("update");
                 }
             }
         });

@@ -150,8 +150,8 @@ impl SimulatedUsers {
         let _ = store.create(resource, namespace, object);
     }
 
-    fn patch(store: &mut ModelStore, place: &StoreKey, change: &Value) {
-        let _ = store.patch(place, Subresource::All, PatchType::Merge, change.to_string().as_bytes());
+    fn patch(store: &mut ModelStore, key: &StoreKey, change: &Value) {
+        let _ = store.patch(key, Subresource::All, PatchType::Merge, change.to_string().as_bytes());
     }
 
     fn workloads(store: &ModelStore) -> Vec<StoreKey> {
@@ -159,30 +159,30 @@ impl SimulatedUsers {
     }
 
     fn scale(&mut self, store: &mut ModelStore) {
-        if let Some(place) = self.any(&Self::workloads(store)) {
+        if let Some(key) = self.any(&Self::workloads(store)) {
             let replicas = self.rng.random_range(0..6);
-            Self::patch(store, &place, &json!({"spec": {"replicas": replicas}}));
+            Self::patch(store, &key, &json!({"spec": {"replicas": replicas}}));
         }
     }
 
     /// Rolls out a new or an earlier version.
     fn update_template(&mut self, store: &mut ModelStore) {
-        let places = [Self::workloads(store), names::<DaemonSet>(store)].concat();
-        let Some(place) = self.any(&places) else { return };
-        let Ok(object) = store.get(&place) else { return };
+        let keys = [Self::workloads(store), names::<DaemonSet>(store)].concat();
+        let Some(key) = self.any(&keys) else { return };
+        let Ok(object) = store.get(&key) else { return };
         let mut containers = items(&object.value, "/spec/template/spec/containers").to_vec();
         containers[0]["image"] = format!("app:{}", self.rng.random_range(1..5)).into();
         Self::patch(
             store,
-            &place,
+            &key,
             &json!({"spec": {"template": {"spec": {"containers": containers}}}}),
         );
     }
 
     fn suspend(&mut self, store: &mut ModelStore) {
-        if let Some(place) = self.any(&names::<Job>(store)) {
+        if let Some(key) = self.any(&names::<Job>(store)) {
             let is_on = self.one_in(2);
-            Self::patch(store, &place, &json!({"spec": {"suspend": is_on}}));
+            Self::patch(store, &key, &json!({"spec": {"suspend": is_on}}));
         }
     }
 
@@ -201,24 +201,24 @@ impl SimulatedUsers {
     }
 
     fn delete_any<K: Object>(&mut self, store: &mut ModelStore, propagation: &str) {
-        if let Some(place) = self.any(&names::<K>(store)) {
+        if let Some(key) = self.any(&names::<K>(store)) {
             let how = DeleteOptions {
                 propagation: propagation.to_owned(),
                 ..Default::default()
             };
-            let _ = store.delete(&place, &how);
+            let _ = store.delete(&key, &how);
         }
     }
 
     fn change_namespace(&mut self, store: &mut ModelStore) {
-        let place = StoreKey {
+        let key = StoreKey {
             resource: resource_of::<Namespace>(),
             namespace: String::new(),
             name: "team".into(),
         };
-        match store.get(&place) {
-            Ok(_) => drop(store.delete(&place, &DeleteOptions::default())),
-            Err(_) => drop(store.create(place.resource, "", json!({"metadata": {"name": "team"}}))),
+        match store.get(&key) {
+            Ok(_) => drop(store.delete(&key, &DeleteOptions::default())),
+            Err(_) => drop(store.create(key.resource, "", json!({"metadata": {"name": "team"}}))),
         }
     }
 
@@ -232,13 +232,13 @@ impl SimulatedUsers {
 
     /// Fails a pod or makes it unready.
     fn break_pod(&mut self, store: &mut ModelStore) {
-        let Some(place) = self.any(&names::<Pod>(store)) else {
+        let Some(key) = self.any(&names::<Pod>(store)) else {
             return;
         };
-        let Ok(pod) = store.get(&place) else { return };
+        let Ok(pod) = store.get(&key) else { return };
         if text(&pod.value, "/status/phase") == "Running" {
             let phase = self.any(&["Running", "Failed", "Succeeded"]).unwrap_or("Failed");
-            kubelet::write_status(store, &place, &pod.value, phase, false);
+            kubelet::write_status(store, &key, &pod.value, phase, false);
         }
     }
 }

@@ -79,10 +79,10 @@ fn cluster_is_restored_from_a_backup() {
     assert_eq!(kubectl(&one, "get secrets -o name"), "secret/kept\n");
     assert_eq!(secret(&one), "Yg==");
     let watch = format!("get --raw /api/v1/secrets?watch=1&timeoutSeconds=9&resourceVersion={seen}");
-    let told = kubectl(&one, &watch);
+    let output = kubectl(&one, &watch);
     assert!(
-        told.contains("\"code\":410"),
-        "who saw what is gone lists again: {told}"
+        output.contains("\"code\":410"),
+        "who saw what is gone lists again: {output}"
     );
 
     eprintln!("--- a new machine with another address becomes the cluster");
@@ -129,10 +129,10 @@ fn second_control_plane_node_joins_the_restored_cluster() {
     eprintln!("--- emptied, it joins what was restored");
     two.run(["systemctl", "stop", "kube-apiserver"]);
     two.run(["rm", "-r", "/var/lib/kube-apiserver"]);
-    let told = keelson(&one, "restore /root/backup --replace").expect("restored");
+    let output = keelson(&one, "restore /root/backup --replace").expect("restored");
     assert!(
-        told.contains("two: run `rm -r /var/lib/kube-apiserver` on that node before starting its API server"),
-        "{told}"
+        output.contains("two: run `rm -r /var/lib/kube-apiserver` on that node before starting its API server"),
+        "{output}"
     );
     two.run(["systemctl", "start", "kube-apiserver"]);
     poll(Instant::now() + TIMEOUT, "both to be members", || {

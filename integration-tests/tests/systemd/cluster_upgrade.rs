@@ -69,15 +69,15 @@ fn one_command_upgrades_every_node() {
     two.run([old, "join", "/root/two.tar"]);
     check_daemons(&two, &DAEMONS[3..], "old", "/usr/local/bin");
 
-    let said = one.run([
+    let output = one.run([
         "/keelson/new-programs/keelson",
         "upgrade",
         "/keelson/new-programs",
         "--ssh",
         "root",
     ]);
-    let places = ["--- one", "--- two"].map(|name| said.find(name));
-    assert!(places[0].is_some() && places[0] < places[1], "{said}");
+    let positions = ["--- one", "--- two"].map(|name| output.find(name));
+    assert!(positions[0].is_some() && positions[0] < positions[1], "{output}");
     check_daemons(&one, &DAEMONS, "new", "/usr/local/bin");
     check_daemons(&two, &DAEMONS[3..], "new", "/usr/local/bin");
     two.run(["sh", "-c", "! ls -d /var/lib/keelson/new.* 2>/dev/null"]);
@@ -85,10 +85,10 @@ fn one_command_upgrades_every_node() {
     eprintln!("--- and another one gives them another authority");
     let authority = || two.run(["cat", "/etc/kubernetes/pki/ca.crt"]);
     let old = authority();
-    let said = one.run(["keelson", "pki", "rotate-ca", "--ssh", "root"]);
+    let output = one.run(["keelson", "pki", "rotate-ca", "--ssh", "root"]);
     assert!(
-        said.contains("two updated") && said.contains("no longer trusted"),
-        "{said}"
+        output.contains("two updated") && output.contains("no longer trusted"),
+        "{output}"
     );
     assert!(!authority().contains(&old));
 }

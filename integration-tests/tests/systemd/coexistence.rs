@@ -62,9 +62,9 @@ fn docker_and_firewalld_keep_working_beside_a_cluster() {
     assert!(before.starts_with("running "), "{before}");
 
     eprintln!("--- the cluster comes, and says what firewalld has to be told");
-    let told = keelson(&machine, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    let output = keelson(&machine, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
     let remedy = "firewall-cmd --permanent --zone=trusted --add-source=10.244.0.0/16";
-    assert!(told.contains(remedy), "{told}");
+    assert!(output.contains(remedy), "{output}");
     let status = || shell("/keelson/keelson status | grep '^this host: ' || true");
     assert!(status().contains(remedy), "{}", status());
     machine.write("/root/pods.yaml", PODS.as_bytes());

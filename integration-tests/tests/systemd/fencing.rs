@@ -90,14 +90,14 @@ fn wait_for_heartbeat(workstation: &Machine, node: &str) -> String {
 
 /// The most processes with this command line that existed at once, on all hosts.
 fn most_copies(command_line: &str, stop: &AtomicBool) -> usize {
-    let mut most = 0;
+    let mut max_copies = 0;
     while !stop.load(Ordering::Relaxed) {
         let processes = fs::read_dir("/proc").expect("processes").flatten();
         let lines = processes.filter_map(|process| fs::read_to_string(process.path().join("cmdline")).ok());
-        most = most.max(lines.filter(|line| line == command_line).count());
+        max_copies = max_copies.max(lines.filter(|line| line == command_line).count());
         std::thread::sleep(Duration::from_millis(100));
     }
-    most
+    max_copies
 }
 
 /// Stops a thread also when the test fails.

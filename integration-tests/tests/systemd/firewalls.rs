@@ -113,8 +113,8 @@ fn pod_network_works_beside_other_firewalls() {
             .any(|line| line.starts_with("this host: ") && line.contains(remedy)),
         "{status}"
     );
-    let told = keelson(&machine, &format!("init --name one --address {ADDRESS}")).expect("the same cluster");
-    assert!(told.contains(remedy), "{told}");
+    let output = keelson(&machine, &format!("init --name one --address {ADDRESS}")).expect("the same cluster");
+    assert!(output.contains(remedy), "{output}");
     for way in ["saddr", "daddr"] {
         machine.run([
             "nft",

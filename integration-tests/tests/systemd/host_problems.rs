@@ -17,8 +17,8 @@ fn status_reports_host_problems() {
     let shell = |script: &str| machine.run(["sh", "-ec", script]);
     let status_says = |text: &str| {
         poll(text, || {
-            let said = shell("/keelson/keelson status 2>&1 || true");
-            said.contains(text).then_some(()).ok_or(said)
+            let output = shell("/keelson/keelson status 2>&1 || true");
+            output.contains(text).then_some(()).ok_or(output)
         });
     };
     shell("mkdir -p /etc/needrestart/conf.d");
@@ -30,13 +30,13 @@ fn status_reports_host_problems() {
 
     eprintln!("--- init is killed at several points, with all that it has started, and is typed again");
     let init = format!("init --name one --address {ADDRESS}");
-    for made in [
+    for path in [
         "/var/lib/keelson",
         "/etc/kubernetes/pki",
         "/var/lib/kube-apiserver/raft",
     ] {
         shell(&format!(
-            "/keelson/keelson {init} >/dev/null 2>&1 & timeout 100 sh -c 'until [ -e {made} ]; do sleep 0.002; done'; kill -9 $!; \
+            "/keelson/keelson {init} >/dev/null 2>&1 & timeout 100 sh -c 'until [ -e {path} ]; do sleep 0.002; done'; kill -9 $!; \
              systemctl kill --signal=KILL 'kube*' || true; systemctl stop 'kube*'"
         ));
     }

@@ -25,8 +25,8 @@ fn wait_for_nodes(machine: &Machine, count: usize) {
 }
 
 /// The arguments of the join commands that `keelson init` printed: for a worker, and for a control-plane node.
-pub fn join_commands(told: &str) -> [String; 2] {
-    let commands = told
+pub fn join_commands(output: &str) -> [String; 2] {
+    let commands = output
         .lines()
         .filter_map(|line| line.trim().strip_prefix("keelson join "));
     let commands: Vec<String> = commands.map(|command| format!("join {command}")).collect();
@@ -38,9 +38,9 @@ fn exists(machine: &Machine, path: &str) -> bool {
 }
 
 /// The node that holds the API's virtual IP.
-fn holder(asked: &Machine) -> String {
+fn holder(server: &Machine) -> String {
     kubectl(
-        asked,
+        server,
         &format!("get lease address-{VIRTUAL} -n kube-public -o jsonpath={{.spec.holderIdentity}}"),
     )
 }
@@ -70,9 +70,9 @@ fn nodes_join_with_a_token_and_reset_cleanly() {
     let runtime = two.run(["cat", "/etc/containerd/config.toml"]);
     eprintln!("{}", keelson(&two, "preflight").expect("nothing is in the way"));
     let init = format!("init --name one --address {ADDRESS} --virtual-address {VIRTUAL}");
-    let told = keelson(&one, &init).expect("a cluster");
-    let [as_node, as_control_plane] = join_commands(&told);
-    assert!(!told.contains("is not responding yet"), "{told}");
+    let output = keelson(&one, &init).expect("a cluster");
+    let [as_node, as_control_plane] = join_commands(&output);
+    assert!(!output.contains("is not responding yet"), "{output}");
 
     eprintln!("--- only with the right token, and only to the cluster that was meant");
     let refused = |line: &str, complaint: &str| {
@@ -174,8 +174,8 @@ fn nodes_join_with_a_token_and_reset_cleanly() {
     eprintln!("--- it leaves, the first one goes on alone, and it begins a cluster of its own");
     // Make the store's directory a mount point, as a dedicated disk would.
     two.run(["mount", "--bind", "/var/lib/kube-apiserver", "/var/lib/kube-apiserver"]);
-    let told = keelson(&two, "reset --yes").expect("reset");
-    assert!(told.contains("/var/lib/kube-apiserver is a mount point"), "{told}");
+    let output = keelson(&two, "reset --yes").expect("reset");
+    assert!(output.contains("/var/lib/kube-apiserver is a mount point"), "{output}");
     assert_eq!(two.run(["ls", "-A", "/var/lib/kube-apiserver"]), "");
     wait("the first one to write alone", || {
         kubectl(&one, "create configmap alone");
@@ -206,12 +206,12 @@ fn three_node_cluster_tolerates_the_loss_of_one() {
     one.run(["ip", "address", "add", &format!("{ADDRESS}/24"), "dev", "switch"]);
     one.run(["ip", "link", "set", "switch", "up"]);
 
-    let told = keelson(
+    let output = keelson(
         &one,
         &format!("init --name one --address {ADDRESS} --virtual-address {VIRTUAL}"),
     )
     .expect("a cluster");
-    let [_, as_control_plane] = join_commands(&told);
+    let [_, as_control_plane] = join_commands(&output);
     let two_of_them = keelson(&two, &format!("{as_control_plane} --name two")).expect("it joins");
     assert!(two_of_them.contains("add a third"), "{two_of_them}");
     keelson(&three, &format!("{as_control_plane} --name three")).expect("it joins");

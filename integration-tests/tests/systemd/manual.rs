@@ -177,10 +177,10 @@ pub fn typed(machine: &Machine, line: &str) -> Result<String, String> {
         "export PATH=$PATH:/keelson/old-programs:/keelson KUBECONFIG=/var/lib/keelson/cluster/pki/admin.kubeconfig; {line}"
     );
     let output = machine.try_run(["bash", "-eo", "pipefail", "-c", &script]);
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     match output.status.success() {
-        true => Ok(said),
-        false => Err(format!("{line}: {said}")),
+        true => Ok(printed),
+        false => Err(format!("{line}: {printed}")),
     }
 }
 

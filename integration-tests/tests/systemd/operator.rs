@@ -89,8 +89,8 @@ fn running_init_again_loses_nothing() {
     for line in looks {
         let command = format!("PATH=/keelson:$PATH {}", line.text);
         let looked = machine.try_run(["sh", "-c", &format!("export KUBECONFIG={ADMIN}; {command}")]);
-        let said = String::from_utf8_lossy(&looked.stderr).into_owned();
-        assert!(looked.status.success(), "{}: {}: {said}", line.place, line.text);
+        let output = String::from_utf8_lossy(&looked.stderr).into_owned();
+        assert!(looked.status.success(), "{}: {}: {output}", line.place, line.text);
     }
 
     eprintln!("--- a bundle for whoever is to help has everything but secrets");

@@ -142,9 +142,13 @@ pub fn check_daemons(machine: &Machine, daemons: &[&str], mark: &str, directory:
 fn upgrade(machine: &Machine, arguments: &str) -> Result<String, String> {
     let output = machine.try_run(["keelson", "upgrade"].into_iter().chain(arguments.split_whitespace()));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let said = text(&output.stdout) + &text(&output.stderr);
-    eprint!("{said}");
-    if output.status.success() { Ok(said) } else { Err(said) }
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    eprint!("{printed}");
+    if output.status.success() {
+        Ok(printed)
+    } else {
+        Err(printed)
+    }
 }
 
 #[test]
@@ -183,13 +187,13 @@ fn packages_are_upgraded_under_load() {
     let visits = ClientTraffic::start(&machine, &[&machine]);
 
     eprintln!("--- every component is upgraded, and nobody notices");
-    let said = upgrade(&machine, "/keelson/new").expect("upgraded");
+    let output = upgrade(&machine, "/keelson/new").expect("upgraded");
     check_running(&machine, "new", "/usr/bin");
-    let places: Vec<usize> = DAEMONS
+    let positions: Vec<usize> = DAEMONS
         .iter()
-        .filter_map(|daemon| said.find(&format!("{daemon} {VERSION}")))
+        .filter_map(|daemon| output.find(&format!("{daemon} {VERSION}")))
         .collect();
-    assert!(places.len() == DAEMONS.len() && places.is_sorted(), "{said}");
+    assert!(positions.len() == DAEMONS.len() && positions.is_sorted(), "{output}");
     assert!(
         upgrade(&machine, "/keelson/new")
             .expect("no change")
@@ -208,10 +212,10 @@ fn packages_are_upgraded_under_load() {
     );
 
     eprintln!("--- a broken program does not stay");
-    let said = upgrade(&machine, "/keelson/keelson-kubelet_broken.deb").expect_err("broken");
+    let output = upgrade(&machine, "/keelson/keelson-kubelet_broken.deb").expect_err("broken");
     assert!(
-        said.contains("broken") && said.contains("rolled back to the previous binaries"),
-        "{said}"
+        output.contains("broken") && output.contains("rolled back to the previous binaries"),
+        "{output}"
     );
     check_running(&machine, "old", "/usr/bin");
     assert_eq!(machine.run(["dpkg", "--audit"]), "");

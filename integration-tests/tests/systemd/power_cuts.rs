@@ -52,17 +52,17 @@ impl PowerCutTest {
 
     /// The duration of an uninterrupted command.
     fn time_command(&self, machine: usize, line: &str) -> Duration {
-        let begun = Instant::now();
+        let started = Instant::now();
         keelson(&self.machines[machine], line).unwrap_or_else(|error| panic!("{line}: {error}"));
-        begun.elapsed()
+        started.elapsed()
     }
 
     fn assert_healthy(&self) {
         let one = &self.machines[0];
         poll("a cluster that is well", || {
             let status = one.try_run(["/keelson/keelson", "status"]);
-            let said = String::from_utf8_lossy(&[status.stdout, status.stderr].concat()).into_owned();
-            status.status.success().then_some(()).ok_or(said)
+            let output = String::from_utf8_lossy(&[status.stdout, status.stderr].concat()).into_owned();
+            status.status.success().then_some(()).ok_or(output)
         });
         assert_eq!(kubectl(one, "get secret kept -o jsonpath={.data.a}"), "Yg==");
     }

@@ -74,14 +74,14 @@ fn release_d361a4c_upgrades_and_rolls_back() {
 /// The directory that the hosts see as `/keelson`.
 pub fn stage(release: &Path) -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("temporary folder");
-    let place = |name: &str| {
-        let place = directory.path().join(name);
-        fs::create_dir(&place).expect("make a folder");
-        place
+    let directory_of = |name: &str| {
+        let directory_of = directory.path().join(name);
+        fs::create_dir(&directory_of).expect("make a folder");
+        directory_of
     };
-    copy_stripped(release, &place("old"));
-    copy_stripped(&testing::tool(PREVIOUS_MINOR), &place("previous"));
-    copy_stripped(&build_dir(), &place("new"));
+    copy_stripped(release, &directory_of("old"));
+    copy_stripped(&testing::tool(PREVIOUS_MINOR), &directory_of("previous"));
+    copy_stripped(&build_dir(), &directory_of("new"));
     copy_kubectl(directory.path());
     traffic::copy_sample(directory.path());
     directory

@@ -28,12 +28,12 @@ pub fn set_expiry(days: u8, first: &Machine, machine: &Machine, node: &str, file
     );
     for line in [request, sign] {
         let mut words = line.split(' ');
-        let made = Command::new(words.next().unwrap_or_default())
+        let output = Command::new(words.next().unwrap_or_default())
             .args(words)
             .current_dir(directory.path())
             .output()
             .expect("openssl");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
     let certificate = std::fs::read(directory.path().join("own.crt")).expect("made");
     for directory in directories {

@@ -10,10 +10,10 @@ const CA_FILE: &str = "/etc/kubernetes/pki/ca.crt";
 /// Repeats the command until it prints `until`, letting the other nodes catch up in between as their timers would.
 fn run_until(first: &Machine, others: &[&Machine], line: &str, until: &str) {
     poll(Instant::now() + TIMEOUT, until, || {
-        let told = keelson(first, line).unwrap_or_else(|error| panic!("{line}: {error}"));
-        eprint!("{told}");
-        let is_done = told.contains(until);
-        assert!(is_done || told.contains("waiting for "), "{told}");
+        let output = keelson(first, line).unwrap_or_else(|error| panic!("{line}: {error}"));
+        eprint!("{output}");
+        let is_done = output.contains(until);
+        assert!(is_done || output.contains("waiting for "), "{output}");
         for other in others.iter().filter(|_| !is_done) {
             eprint!("{}", keelson(other, "pki renew --due").expect("it follows"));
         }
@@ -28,9 +28,9 @@ fn token(machine: &Machine) -> String {
         br#"{"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}}"#,
     );
     let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
-    let answer = kubectl(machine, &format!("create --raw {path} -f /root/request"));
-    let answer: serde_json::Value = serde_json::from_str(&answer).expect("an answer");
-    answer["status"]["token"].as_str().expect("a token").to_owned()
+    let response = kubectl(machine, &format!("create --raw {path} -f /root/request"));
+    let response: serde_json::Value = serde_json::from_str(&response).expect("an answer");
+    response["status"]["token"].as_str().expect("a token").to_owned()
 }
 
 /// The error that kubectl gets with this CA and a token without permissions.
@@ -91,8 +91,8 @@ pub fn rotate_cas(first: &Machine, others: &[&Machine]) {
     eprintln!("--- a pod that knows the old one alone still believes the server, and is believed until told otherwise");
     let account = "system:serviceaccount:default:default";
     for authority in ["/root/old.crt", CA_FILE] {
-        let told = kubectl_error(first, authority, &token);
-        assert!(told.contains(account), "{authority}: {told}");
+        let output = kubectl_error(first, authority, &token);
+        assert!(output.contains(account), "{authority}: {output}");
     }
     let early = keelson(first, "pki rotate-ca --end-tokens").expect_err("pods have such tokens");
     assert!(
@@ -101,6 +101,6 @@ pub fn rotate_cas(first: &Machine, others: &[&Machine]) {
     );
     first.run(["touch", "--date=2 hours ago", "/var/lib/keelson/cluster/pki/sa.key"]);
     run_until(first, others, "pki rotate-ca --end-tokens", "are no longer valid");
-    let told = kubectl_error(first, CA_FILE, &token);
-    assert!(!told.contains(account), "{told}");
+    let output = kubectl_error(first, CA_FILE, &token);
+    assert!(!output.contains(account), "{output}");
 }

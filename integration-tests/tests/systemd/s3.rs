@@ -26,11 +26,11 @@ fn cluster_is_restored_from_s3() {
     let directory = tempfile::tempdir().expect("temporary folder");
     copy_binaries(directory.path());
     copy_kubectl(directory.path());
-    let made = Command::new("openssl")
+    let output = Command::new("openssl")
         .args(CERTIFICATE.split_whitespace())
         .current_dir(&directory)
         .output();
-    assert!(made.expect("run openssl").status.success());
+    assert!(output.expect("run openssl").status.success());
     let minio = testing::tool("s3-server").join("env/bin");
     let [server, one, two] = ["s3", "s3-lost", "s3-new"]
         .map(|label| Machine::boot(label, &[(directory.path(), "/keelson"), (&minio, "/minio")]));

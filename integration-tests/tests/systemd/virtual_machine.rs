@@ -91,33 +91,33 @@ impl VirtualMachine {
     pub fn try_run(&mut self, script: &str) -> (bool, String) {
         let port = self.port.get_mut();
         writeln!(port, "{}", STANDARD.encode(script)).expect("ask");
-        let answer = self.line();
-        let (said, status) = answer.rsplit_once(' ').unwrap_or(("", &answer));
-        let said = STANDARD.decode(said.trim());
-        let said = said.unwrap_or_else(|_| panic!("unexpected output on the serial port: {answer}"));
-        (status == "0", String::from_utf8_lossy(&said).trim().to_owned())
+        let line = self.line();
+        let (output, status) = line.rsplit_once(' ').unwrap_or(("", &line));
+        let output = STANDARD.decode(output.trim());
+        let output = output.unwrap_or_else(|_| panic!("unexpected output on the serial port: {line}"));
+        (status == "0", String::from_utf8_lossy(&output).trim().to_owned())
     }
 
     /// Runs a script in the VM, which must succeed.
     pub fn run(&mut self, script: &str) -> String {
-        let (succeeded, said) = self.try_run(script);
-        assert!(succeeded, "{script}: {said}");
-        said
+        let (succeeded, output) = self.try_run(script);
+        assert!(succeeded, "{script}: {output}");
+        output
     }
 
     /// Retries a script until it succeeds.
     pub fn until(&mut self, what: &str, script: &str) -> String {
         let deadline = Instant::now() + COMMAND_TIMEOUT;
         loop {
-            let (succeeded, said) = self.try_run(script);
+            let (succeeded, output) = self.try_run(script);
             if succeeded {
-                return said;
+                return output;
             }
             if Instant::now() > deadline {
                 let log = self
                     .try_run("journalctl --no-pager --output=cat --priority=warning -n 60")
                     .1;
-                panic!("waited too long for {what}: {said}\n{log}");
+                panic!("waited too long for {what}: {output}\n{log}");
             }
             std::thread::sleep(Duration::from_secs(1));
         }
@@ -135,9 +135,9 @@ impl Drop for VirtualMachine {
 fn make_disk(content: &Path, disk: &Path) {
     let file = fs::File::create(disk).expect("make a disk");
     file.set_len(1 << 30).expect("make room");
-    let made = Command::new("mke2fs")
+    let output = Command::new("mke2fs")
         .args(["-q", "-F", "-t", "ext4", "-L", "programs", "-d"])
         .args([content, disk])
         .status();
-    assert!(made.expect("run mke2fs").success(), "mke2fs");
+    assert!(output.expect("run mke2fs").success(), "mke2fs");
 }

@@ -62,7 +62,7 @@ pub struct EvictionManager {
     pub pods: Arc<PodWorkers>,
     /// The pods that hold resources.
     pub admitted: AdmittedPods,
-    pub meter: Arc<StatsProvider>,
+    pub stats: Arc<StatsProvider>,
     pub cluster: Arc<dyn ClusterApi>,
     pub metrics: Arc<Metrics>,
     pub collector: Arc<GarbageCollector>,
@@ -127,16 +127,16 @@ impl EvictionManager {
     }
 
     async fn find_image_fs(&self) -> Option<ImageFsLocation> {
-        let path = self.meter.runtime.image_fs_path().await?;
+        let path = self.stats.runtime.image_fs_path().await?;
         Some(ImageFsLocation {
-            is_dedicated: stats::on_different_file_systems(&path, &self.meter.root),
+            is_dedicated: stats::on_different_file_systems(&path, &self.stats.root),
             path,
         })
     }
 
     async fn observe(&self, images: Option<&ImageFsLocation>) -> SignalObservations {
-        let cgroups = self.meter.cgroups.clone();
-        let root = self.meter.root.clone();
+        let cgroups = self.stats.cgroups.clone();
+        let root = self.stats.root.clone();
         let images = images.map(|images| images.path.clone());
         let pods_memory = self.pods_memory;
         let read_signals = move || {
@@ -225,13 +225,13 @@ impl EvictionManager {
                 .is_none_or(|deadline| *deadline > Instant::now())
         });
         let stats = if signal.pressure() == PressureCondition::Disk {
-            let measured = self.meter.disks.measure_pods(pods.clone(), SignedDuration::ZERO);
+            let measured = self.stats.disks.measure_pods(pods.clone(), SignedDuration::ZERO);
             let _ = tokio::time::timeout(MEASUREMENT_TIMEOUT, measured).await;
-            self.meter
+            self.stats
                 .collect_with_timeout(StatsDetail::All, LAYER_SIZE_TIMEOUT)
                 .await?
         } else {
-            self.meter.collect(StatsDetail::CpuAndMemory).await?
+            self.stats.collect(StatsDetail::CpuAndMemory).await?
         };
         let uses: Vec<Option<PodEvictionUsage>> = pods.iter().map(|pod| pod_usage(pod, &stats, is_dedicated)).collect();
         let candidates: Vec<EvictionCandidate<'_>> = pods

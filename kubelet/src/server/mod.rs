@@ -87,11 +87,11 @@ async fn handle_request(request: Request<Incoming>, admin: &AdminServer, node: A
     }
     if !path.starts_with("/keelson.node.v1.Node/") {
         // Health endpoints need no authentication.
-        let answer = match admin.handle_health(request.uri()) {
-            Some(answer) => answer,
+        let response = match admin.handle_health(request.uri()) {
+            Some(response) => response,
             None => serve_endpoint(request, admin, &node).await,
         };
-        return answer.map(|body| Body::new(body.map_err(|never| match never {})));
+        return response.map(|body| Body::new(body.map_err(|never| match never {})));
     }
     if !node.is_enabled {
         return tonic::Status::failed_precondition(SERVER_DISABLED).into_http();
@@ -175,7 +175,7 @@ async fn serve_endpoint(request: Request<Incoming>, admin: &AdminServer, node: &
     let rendered = match checkpoint {
         Some(container) => {
             let query = parts.uri.query().unwrap_or_default();
-            match debugging::checkpoint(&node.containers, &node.meter.root, container, query).await {
+            match debugging::checkpoint(&node.containers, &node.stats.root, container, query).await {
                 Ok(archives) => Ok((200, "application/json".to_owned(), archives.to_string().into_bytes())),
                 Err((status, message)) => return refuse(status, &format!("{message}\n")),
             }

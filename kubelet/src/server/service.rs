@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub struct NodeService {
     pub name: String,
     pub containers: StreamDeps,
-    pub meter: Arc<StatsProvider>,
+    pub stats: Arc<StatsProvider>,
     pub volumes: Arc<NodeVolumes>,
     pub metrics: Arc<Metrics>,
     /// Health and metrics.
@@ -128,7 +128,7 @@ impl NodeService {
     }
 
     async fn collect_stats(&self, detail: StatsDetail) -> Result<StatsSnapshot, Status> {
-        let figures = self.meter.collect(detail).await;
+        let figures = self.stats.collect(detail).await;
         figures.map_err(|error| Status::unavailable(error.to_string()))
     }
 
@@ -142,7 +142,7 @@ impl NodeService {
     }
 
     async fn summary(&self, detail: StatsDetail) -> Result<serde_json::Value, Status> {
-        let root = FsSpace::read(&self.meter.root).map_err(|error| Status::unavailable(error.to_string()))?;
+        let root = FsSpace::read(&self.stats.root).map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(endpoints::summary(
             &self.collect_stats(detail).await?,
             &self.name,
@@ -169,7 +169,7 @@ impl NodeService {
             "/metrics" => {
                 self.update_certificate_metrics();
                 let mut text = daemon::metrics::render(&self.admin.metrics);
-                let volumes = endpoints::volumes(&self.meter.admitted.list(), &self.volumes, &self.meter.disks);
+                let volumes = endpoints::volumes(&self.stats.admitted.list(), &self.volumes, &self.stats.disks);
                 text.extend_from_slice(volumes.as_bytes());
                 return Ok((200, prometheus(), text));
             }
@@ -234,11 +234,11 @@ impl NodeService {
             _ => {}
         }
         let uri: http::Uri = path_and_query.parse().map_err(bad)?;
-        let Some(answer) = self.admin.handle_health(&uri) else {
+        let Some(response) = self.admin.handle_health(&uri) else {
             return Ok((404, plain(), b"404 page not found\n".to_vec()));
         };
-        let status = u32::from(answer.status().as_u16());
-        let body = answer
+        let status = u32::from(response.status().as_u16());
+        let body = response
             .into_body()
             .collect()
             .await

@@ -64,10 +64,10 @@ pub(crate) fn write(target: &Path, payload: &VolumePayload, group: Option<u32>) 
         return Ok(false);
     }
     let stamp = jiff::Timestamp::now().strftime("..%Y_%m_%d_%H_%M_%S.").to_string() + &suffix();
-    let place = target.join(&stamp);
-    let directory = ensure_dir(&top, OsStr::new(&stamp)).map_err(failed("create", &place))?;
+    let host_path = target.join(&stamp);
+    let directory = ensure_dir(&top, OsStr::new(&stamp)).map_err(failed("create", &host_path))?;
     for (path, content) in payload {
-        write_file(&directory, Path::new(path), content, group).map_err(failed("write", &place.join(path)))?;
+        write_file(&directory, Path::new(path), content, group).map_err(failed("write", &host_path.join(path)))?;
     }
     let new_data = target.join(NEW_DATA_LINK);
     remove_if_there(&new_data)?;
@@ -112,7 +112,7 @@ fn suffix() -> String {
 fn ensure_dir(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     match mkdirat(parent, name, Mode::S_IRWXU) {
         Err(Errno::EEXIST) => {}
-        made => made?,
+        created => created?,
     }
     let directory = walk::open_dir(parent, name)?;
     fchmod(&directory, Mode::from_bits_truncate(0o755))?;

@@ -16,9 +16,8 @@ use std::path::{Path, PathBuf};
 pub(super) const KIND: &str = "kubernetes.io~local-volume";
 
 /// Whether a path is that of a pod's local volume.
-pub(super) fn is_local_volume_path(place: &Path) -> bool {
-    place
-        .parent()
+pub(super) fn is_local_volume_path(path: &Path) -> bool {
+    path.parent()
         .is_some_and(|parent| parent.ends_with(Path::new("volumes").join(KIND)))
 }
 

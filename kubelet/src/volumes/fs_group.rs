@@ -55,9 +55,9 @@ pub(super) fn boot_id() -> Result<String, VolumeError> {
 
 /// Applies the pod's `fsGroup` to a volume unless that was already done. `directory` is the pod's directory, and `name`
 /// identifies the volume.
-pub(super) async fn apply_once(pod: &Pod, directory: &Path, name: &str, place: &Path) -> Result<(), VolumeError> {
+pub(super) async fn apply_once(pod: &Pod, directory: &Path, name: &str, path: &Path) -> Result<(), VolumeError> {
     let Some(group) = pod_fs_group(pod) else { return Ok(()) };
-    let (mark, place) = (directory.join(MARKERS_DIR).join(name), place.to_owned());
+    let (mark, path) = (directory.join(MARKERS_DIR).join(name), path.to_owned());
     let is_on_mismatch_only = is_on_mismatch_only(pod);
     // The walk for a deleted pod would keep the volume busy, and undo the changes for the next pod.
     let abandoned = CancellationToken::new();
@@ -66,8 +66,8 @@ pub(super) async fn apply_once(pod: &Pod, directory: &Path, name: &str, place: &
         if is_marked(&mark)? {
             return Ok(());
         }
-        if !is_on_mismatch_only || !root_matches(&place, group)? {
-            apply_recursive(&place, group, || abandoned.is_cancelled())?;
+        if !is_on_mismatch_only || !root_matches(&path, group)? {
+            apply_recursive(&path, group, || abandoned.is_cancelled())?;
         }
         write_mark(&mark)
     })
@@ -112,16 +112,16 @@ pub(super) fn move_old_marks(directory: &Path) -> Result<(), VolumeError> {
 /// completion.
 ///
 /// File servers may refuse ownership changes. That is only logged, since the pod may be able to use the files anyway.
-pub(super) fn apply_recursive(place: &Path, group: u32, is_cancelled: impl Fn() -> bool) -> Result<(), VolumeError> {
+pub(super) fn apply_recursive(path: &Path, group: u32, is_cancelled: impl Fn() -> bool) -> Result<(), VolumeError> {
     let mut refused = None;
     let mut give = |directory: &OwnedFd, name: &OsStr| match apply_to_entry(directory, name, group) {
         Err(error) if is_permission_error(&error) => {
             refused.get_or_insert((name.to_owned(), error));
             Ok(())
         }
-        given => given,
+        applied => applied,
     };
-    let given = walk::open_root(place).and_then(|top| {
+    let applied = walk::open_root(path).and_then(|top| {
         walk::visit_all(top.try_clone()?, MountHandling::Enter, &mut |found| {
             if is_cancelled() {
                 return Err(Errno::ECANCELED.into());
@@ -130,9 +130,9 @@ pub(super) fn apply_recursive(place: &Path, group: u32, is_cancelled: impl Fn() 
         })?;
         give(&top, OsStr::new("."))
     });
-    given.map_err(io_error("change group of", place))?;
+    applied.map_err(io_error("change group of", path))?;
     if let Some((name, error)) = refused {
-        tracing::warn!(volume = %place.display(), group, file = ?name, %error, "cannot change the group of some files in a volume");
+        tracing::warn!(volume = %path.display(), group, file = ?name, %error, "cannot change the group of some files in a volume");
     }
     Ok(())
 }
@@ -169,8 +169,8 @@ fn apply_to_entry(directory: &OwnedFd, name: &OsStr, group: u32) -> io::Result<(
 }
 
 /// Whether the volume's root already has the group and the permissions that `apply_recursive` sets.
-fn root_matches(place: &Path, group: u32) -> Result<bool, VolumeError> {
-    let meta = std::fs::metadata(place).map_err(io_error("stat", place))?;
+fn root_matches(path: &Path, group: u32) -> Result<bool, VolumeError> {
+    let meta = std::fs::metadata(path).map_err(io_error("stat", path))?;
     Ok(meta.gid() == group && meta.permissions().mode() & DIR_MODE_BITS == DIR_MODE_BITS)
 }
 

@@ -201,14 +201,14 @@ mod tests {
         let mut release = release.split('.').map_while(|part| part.parse::<u32>().ok());
         let can = (release.next(), release.next()) >= (Some(6), Some(4));
         testing::require_root();
-        let place = directory.path().join("v");
-        assert!(empty_dir(&place, EmptyDirMedium::Memory(1 << 20))?);
-        let is_new = empty_dir(&place, EmptyDirMedium::Memory(1 << 20));
+        let path = directory.path().join("v");
+        assert!(empty_dir(&path, EmptyDirMedium::Memory(1 << 20))?);
+        let is_new = empty_dir(&path, EmptyDirMedium::Memory(1 << 20));
         let table = std::fs::read_to_string("/proc/self/mountinfo");
-        nix::mount::umount2(&place, nix::mount::MntFlags::MNT_DETACH)?;
+        nix::mount::umount2(&path, nix::mount::MntFlags::MNT_DETACH)?;
         assert!(!is_new?);
-        let (place, table) = (place.display().to_string(), table?);
-        let line = table.lines().find(|line| line.contains(&place)).unwrap_or_default();
+        let (path, table) = (path.display().to_string(), table?);
+        let line = table.lines().find(|line| line.contains(&path)).unwrap_or_default();
         assert_eq!(line.ends_with("noswap") || line.contains("noswap,"), can, "{line}");
         Ok(())
     }
@@ -223,11 +223,11 @@ mod tests {
         std::fs::write(pod.join("volumes/in/file"), "x")?;
         std::os::unix::fs::symlink(&data, pod.join("volumes/link"))?;
         testing::require_root();
-        let place = pod.join("volumes/late");
-        std::fs::create_dir(&place)?;
-        mount(Some(&data), &place, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+        let path = pod.join("volumes/late");
+        std::fs::create_dir(&path)?;
+        mount(Some(&data), &path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
         let refused = remove(&pod);
-        nix::mount::umount2(&place, nix::mount::MntFlags::MNT_DETACH)?;
+        nix::mount::umount2(&path, nix::mount::MntFlags::MNT_DETACH)?;
         assert!(refused.is_err());
         remove(&pod)?;
         assert!(!pod.exists() && data.join("file").exists());

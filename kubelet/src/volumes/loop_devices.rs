@@ -79,8 +79,8 @@ pub(super) fn grow(file: &Path, size: u64) -> io::Result<()> {
     let size = open.metadata()?.len();
     for device in devices(Path::new(SYS_BLOCK_DIR), file) {
         let name = device.file_name().unwrap_or_default();
-        let told = std::fs::read_to_string(Path::new(SYS_BLOCK_DIR).join(name).join("size"))?;
-        if told.trim().parse().unwrap_or(0) * SECTOR_SIZE < size {
+        let size_text = std::fs::read_to_string(Path::new(SYS_BLOCK_DIR).join(name).join("size"))?;
+        if size_text.trim().parse().unwrap_or(0) * SECTOR_SIZE < size {
             losetup(&["--set-capacity"], &device)?;
         }
     }
@@ -115,8 +115,8 @@ fn devices(directory: &Path, file: &Path) -> Vec<PathBuf> {
     let entries = read_dir(directory).into_iter().flatten().flatten();
     let mut found: Vec<PathBuf> = entries
         .filter(|entry| {
-            let told = std::fs::read_to_string(entry.path().join("loop/backing_file")).unwrap_or_default();
-            Path::new(told.trim_end_matches('\n')) == file
+            let backing_file = std::fs::read_to_string(entry.path().join("loop/backing_file")).unwrap_or_default();
+            Path::new(backing_file.trim_end_matches('\n')) == file
         })
         .map(|entry| Path::new("/dev").join(entry.file_name()))
         .collect();
@@ -143,10 +143,10 @@ mod tests {
         let directory = tempfile::tempdir()?;
         let file = directory.path().join("pvc-1");
         std::fs::write(&file, "")?;
-        for (name, told) in [("loop0", "/other"), ("loop1", file.to_str().unwrap_or_default())] {
+        for (name, backing_file) in [("loop0", "/other"), ("loop1", file.to_str().unwrap_or_default())] {
             let device = directory.path().join("block").join(name).join("loop");
             std::fs::create_dir_all(&device)?;
-            std::fs::write(device.join("backing_file"), format!("{told}\n"))?;
+            std::fs::write(device.join("backing_file"), format!("{backing_file}\n"))?;
         }
         std::fs::create_dir_all(directory.path().join("block/vda"))?;
         assert_eq!(

@@ -79,9 +79,9 @@ impl VolumeManager {
     }
 
     pub(crate) fn update_pod(&self, pod: &Arc<Pod>) {
-        self.pod.send_if_modified(|known| {
-            let is_news = !Arc::ptr_eq(known, pod) && affects_volumes(known, pod);
-            known.clone_from(pod);
+        self.pod.send_if_modified(|current| {
+            let is_news = !Arc::ptr_eq(current, pod) && affects_volumes(current, pod);
+            current.clone_from(pod);
             is_news
         });
     }
@@ -163,9 +163,9 @@ impl VolumeReconciler {
         let mut is_refreshing = false;
         loop {
             let (pod, now) = (self.pod.borrow().clone(), Instant::now());
-            let places = self.volumes.paths(&uid);
+            let paths = self.volumes.paths(&uid);
             for name in used_volumes(&pod) {
-                self.schedule.add(name, places.contains_key(name), now);
+                self.schedule.add(name, paths.contains_key(name), now);
             }
             let next = self.schedule.next(now);
             for name in next.due.into_iter().take(MAX_CONCURRENT_SET_UPS - running.len()) {
@@ -230,15 +230,15 @@ impl VolumeReconciler {
 
     async fn record_outcome(&mut self, uid: &str, name: &str, outcome: Result<ReadyVolume, VolumeSetUpError>) {
         let pod = self.pod.borrow().clone();
-        let trouble = self.troubles.entry(name.to_owned()).or_insert_with(|| {
+        let failures = self.troubles.entry(name.to_owned()).or_insert_with(|| {
             let remedy = "see the pod's events; the volume keeps its previous contents";
             FailureLog::new("set up or refresh a pod's volume", remedy)
         });
         match outcome {
-            Ok(standing) => {
-                trouble.succeeded();
-                self.schedule.record_success(name, standing.lasts, Instant::now());
-                if !self.volumes.record_path(uid, name, standing.place) {
+            Ok(ready) => {
+                failures.succeeded();
+                self.schedule.record_success(name, ready.validity, Instant::now());
+                if !self.volumes.record_path(uid, name, ready.path) {
                     return;
                 }
                 self.news.send_replace(());
@@ -259,7 +259,7 @@ impl VolumeReconciler {
                     let text = error.to_string();
                     let cluster = &self.volumes.cluster;
                     cluster.event(&pod, EventKind::Warning, "FailedMount", &text);
-                    trouble.failed(&format!("{}: {text}", format_pod(&pod)));
+                    failures.failed(&format!("{}: {text}", format_pod(&pod)));
                 }
             }
         }

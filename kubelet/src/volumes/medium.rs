@@ -26,8 +26,8 @@ pub(super) fn medium_of(
 
 /// The page size in bytes for `HugePages-2Mi`, or for `HugePages` if the pod requests only one size.
 fn huge_page_size(medium: &str, pod: &Pod) -> Result<i64, VolumeError> {
-    let asked = resources::requested(pod);
-    let mut sizes = asked.names().filter_map(|name| name.strip_prefix("hugepages-"));
+    let requested = resources::requested(pod);
+    let mut sizes = requested.names().filter_map(|name| name.strip_prefix("hugepages-"));
     let size = match medium.strip_prefix("HugePages") {
         Some("") => sizes.next().filter(|_| sizes.next().is_none()),
         Some(size) => sizes.find(|own| size.strip_prefix('-') == Some(own)),

@@ -75,11 +75,11 @@ pub struct NodeVolumes {
     runtime: CriClient,
     csi: csi::CsiVolumes,
     /// The pod UID and path of each persistent volume in use.
-    given: Mutex<BTreeSet<(String, PathBuf)>>,
+    in_use_by_pod: Mutex<BTreeSet<(String, PathBuf)>>,
     fences: moves::MountFences,
     pub(crate) outgoing: moves::OutgoingMoves,
     /// Keyed by pod UID.
-    places: Mutex<HashMap<String, VolumePaths>>,
+    paths: Mutex<HashMap<String, VolumePaths>>,
     payloads: payload_budget::PayloadBudget,
     /// The file systems that are being asked for their usage.
     usage_calls: KeyedSemaphore<PathBuf>,
@@ -98,10 +98,10 @@ impl NodeVolumes {
             tokens: tokens::TokenManager::default(),
             certificates: Default::default(),
             runtime,
-            given: Mutex::default(),
+            in_use_by_pod: Mutex::default(),
             fences: Default::default(),
             outgoing: Default::default(),
-            places: Mutex::default(),
+            paths: Mutex::default(),
             payloads: Default::default(),
             usage_calls: KeyedSemaphore::default(),
             directory_locks: KeyedSemaphore::default(),
@@ -111,7 +111,7 @@ impl NodeVolumes {
 
     /// The paths of the pod's volumes that are set up.
     pub fn paths(&self, uid: &str) -> VolumePaths {
-        self.places.lock().get(uid).cloned().unwrap_or_default()
+        self.paths.lock().get(uid).cloned().unwrap_or_default()
     }
 
     pub fn pod_directory(&self, uid: &str) -> PathBuf {
@@ -125,15 +125,13 @@ impl NodeVolumes {
             Ok(users) => !users.is_empty(),
             Err(error) => error.kind() != std::io::ErrorKind::NotFound,
         };
-        let is_given = self.given.lock().iter().any(|(_, path)| path == volume);
-        is_given || loop_devices::is_used(&self.root, volume) || is_mounted()
+        let is_recorded = self.in_use_by_pod.lock().iter().any(|(_, path)| path == volume);
+        is_recorded || loop_devices::is_used(&self.root, volume) || is_mounted()
     }
 
     /// Whether the kubelet created this volume for the pod alone.
-    pub(crate) fn is_pod_owned(&self, uid: &str, place: &Path) -> bool {
-        place.starts_with(self.pod_directory(uid))
-            && !nfs::is_nfs_volume_path(place)
-            && !bind::is_local_volume_path(place)
+    pub(crate) fn is_pod_owned(&self, uid: &str, path: &Path) -> bool {
+        path.starts_with(self.pod_directory(uid)) && !nfs::is_nfs_volume_path(path) && !bind::is_local_volume_path(path)
     }
 
     pub fn csi(&self) -> &csi::CsiVolumes {
@@ -143,31 +141,31 @@ impl NodeVolumes {
     /// Whether all volumes that the pod's containers use are set up.
     pub(crate) fn all_set_up(&self, pod: &Pod) -> bool {
         let mut used = used_volumes(pod).into_iter();
-        let all = self.places.lock();
-        let places = all.get(pod.metadata.uid.as_deref().unwrap_or_default());
-        used.all(|name| places.is_some_and(|places| places.contains_key(name)))
+        let all = self.paths.lock();
+        let paths = all.get(pod.metadata.uid.as_deref().unwrap_or_default());
+        used.all(|name| paths.is_some_and(|paths| paths.contains_key(name)))
     }
 
     /// Records a volume's path and returns whether it changed.
-    fn record_path(&self, uid: &str, name: &str, place: PathBuf) -> bool {
-        let mut all = self.places.lock();
-        let places = all.entry(uid.to_owned()).or_default();
-        places.insert(name.to_owned(), place.clone()) != Some(place)
+    fn record_path(&self, uid: &str, name: &str, path: PathBuf) -> bool {
+        let mut all = self.paths.lock();
+        let paths = all.entry(uid.to_owned()).or_default();
+        paths.insert(name.to_owned(), path.clone()) != Some(path)
     }
 
     /// Persists the pod's volume paths across kubelet restarts.
     async fn checkpoint(&self, uid: &str) -> Result<(), VolumeError> {
-        let (directory, known) = (self.pod_directory(uid), self.paths(uid));
-        blocking(move || path_checkpoint::write(&directory, known)).await
+        let (directory, paths) = (self.pod_directory(uid), self.paths(uid));
+        blocking(move || path_checkpoint::write(&directory, paths)).await
     }
 
     /// Adopts the volumes that an earlier kubelet set up.
     async fn adopt(&self, uid: &str) -> Result<(), VolumeError> {
         let directory = self.pod_directory(uid);
         let found = blocking(move || path_checkpoint::read(&directory)).await?;
-        for (name, place) in found {
-            self.given.lock().insert((uid.to_owned(), place.clone()));
-            self.record_path(uid, &name, place);
+        for (name, path) in found {
+            self.in_use_by_pod.lock().insert((uid.to_owned(), path.clone()));
+            self.record_path(uid, &name, path);
         }
         let directory = self.pod_directory(uid);
         blocking(move || fs_group::move_old_marks(&directory)).await
@@ -180,10 +178,10 @@ impl NodeVolumes {
         container: &str,
         index: usize,
         mount: &VolumeMount,
-        places: &VolumePaths,
+        paths: &VolumePaths,
         sub_path: Option<String>,
     ) -> Result<PathBuf, VolumeError> {
-        let volume = places
+        let volume = paths
             .get(&mount.name)
             .ok_or_else(|| VolumeError::NoVolume(mount.name.clone()))?
             .clone();
@@ -191,14 +189,14 @@ impl NodeVolumes {
             return Ok(volume);
         };
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let place = self
+        let path = self
             .pod_directory(uid)
             .join(SUB_PATHS_DIR)
             .join(&mount.name)
             .join(container)
             .join(index.to_string());
         access(&volume.join(&sub_path), move |_| {
-            subpath::bind(&volume, &sub_path, place)
+            subpath::bind(&volume, &sub_path, path)
         })
         .await
     }
@@ -230,8 +228,8 @@ impl NodeVolumes {
         self.tokens.forget(uid);
         self.payloads.forget(uid);
         self.certificates.forget(uid);
-        self.places.lock().remove(uid);
-        self.given.lock().retain(|(owner, _)| owner != uid);
+        self.paths.lock().remove(uid);
+        self.in_use_by_pod.lock().retain(|(owner, _)| owner != uid);
         let (root, directory) = (self.root.clone(), self.pod_directory(uid));
         blocking(move || {
             unmount_below(&directory)?;

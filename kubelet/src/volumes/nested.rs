@@ -31,19 +31,19 @@ fn required_mount_point<'a>(
         .iter()
         .filter(|other| other.inside != mount.inside && mount.inside.starts_with(&other.inside));
     let around = around.max_by_key(|other| other.inside.components().count())?;
-    let place = NestedMountPoint {
+    let mount_point = NestedMountPoint {
         volume: around.source.as_deref()?,
         path: mount.inside.strip_prefix(&around.inside).ok()?,
         source: mount.source.as_deref(),
     };
-    around.is_written_here.then_some(place)
+    around.is_written_here.then_some(mount_point)
 }
 
 /// Creates the mount points, each a directory or a file to match its source.
 pub(super) fn create_mount_points(mounts: &[ContainerMountInfo]) -> Result<(), VolumeError> {
-    for place in mounts.iter().filter_map(|mount| required_mount_point(mount, mounts)) {
-        let is_file = place.source.is_none_or(Path::is_file);
-        subpath::create(place.volume, place.path, is_file)?;
+    for mount_point in mounts.iter().filter_map(|mount| required_mount_point(mount, mounts)) {
+        let is_file = mount_point.source.is_none_or(Path::is_file);
+        subpath::create(mount_point.volume, mount_point.path, is_file)?;
     }
     Ok(())
 }

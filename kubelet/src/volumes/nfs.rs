@@ -72,12 +72,12 @@ impl NfsMountSpec {
 
     /// Mounts the volume, unless the target is already mounted.
     pub(super) async fn mount(&self, target: PathBuf) -> Result<PathBuf, VolumeError> {
-        let place = target.clone();
+        let path = target.clone();
         let is_there = blocking(move || {
             // Use the mount table: accessing the directory would block if the server is unresponsive.
-            let is_there = is_mount_point(&place)?;
+            let is_there = is_mount_point(&path)?;
             if !is_there {
-                create_dir(&place, 0o750)?;
+                create_dir(&path, 0o750)?;
             }
             Ok(is_there)
         });
@@ -99,19 +99,19 @@ impl NfsMountSpec {
         if output.status.success() {
             return Ok(());
         }
-        let said = [output.stdout, output.stderr].concat();
+        let printed = [output.stdout, output.stderr].concat();
         let has_helper = HELPERS.iter().any(|helper| Path::new(helper).exists());
         Err(VolumeError::Mount(mount_error_message(
             &arguments,
             output.status,
-            &String::from_utf8_lossy(&said),
+            &String::from_utf8_lossy(&printed),
             has_helper,
         )))
     }
 }
 
 /// Upstream's error format, plus a hint if the NFS helper is missing.
-fn mount_error_message(arguments: &[String], status: ExitStatus, said: &str, has_helper: bool) -> String {
+fn mount_error_message(arguments: &[String], status: ExitStatus, output: &str, has_helper: bool) -> String {
     let status = match status.code() {
         Some(code) => format!("exit status {code}"),
         None => status.to_string(),
@@ -119,7 +119,7 @@ fn mount_error_message(arguments: &[String], status: ExitStatus, said: &str, has
     let mut text = format!(
         "mount failed: {status}\nMounting command: mount\nMounting arguments: {}\nOutput: {}\n",
         arguments.join(" "),
-        said.trim_end()
+        output.trim_end()
     );
     if !has_helper {
         text.push_str(
@@ -129,9 +129,8 @@ fn mount_error_message(arguments: &[String], status: ExitStatus, said: &str, has
     text
 }
 
-pub(super) fn is_nfs_volume_path(place: &Path) -> bool {
-    place
-        .parent()
+pub(super) fn is_nfs_volume_path(path: &Path) -> bool {
+    path.parent()
         .and_then(Path::file_name)
         .is_some_and(|name| name == PLUGIN_DIR)
 }
@@ -183,7 +182,7 @@ mod tests {
     #[test]
     fn mount_error_names_the_package_to_install() {
         let arguments = ["-t", "nfs", "nas:/data", "/p"].map(str::to_owned);
-        let said = |has_helper| {
+        let message = |has_helper| {
             mount_error_message(
                 &arguments,
                 ExitStatus::from_raw(32 << 8),
@@ -192,9 +191,9 @@ mod tests {
             )
         };
         assert_eq!(
-            said(true),
+            message(true),
             "mount failed: exit status 32\nMounting command: mount\nMounting arguments: -t nfs nas:/data /p\nOutput: mount: /p: bad option.\n"
         );
-        assert!(said(false).contains("install the package nfs-common"));
+        assert!(message(false).contains("install the package nfs-common"));
     }
 }

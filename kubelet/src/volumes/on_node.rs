@@ -77,7 +77,7 @@ impl NodeVolumes {
             }
         };
         access(&path, move |path| local::host_path(path, &kind)).await?;
-        self.given.lock().insert((pod.uid().to_owned(), path.clone()));
+        self.in_use_by_pod.lock().insert((pod.uid().to_owned(), path.clone()));
         Ok(path)
     }
 
@@ -156,11 +156,13 @@ impl NodeVolumes {
             Ok((path.canonicalize().map_err(io_error("resolve", &path))?, false))
         })
         .await?;
-        self.given.lock().insert((pod.uid().to_owned(), source.to_owned()));
+        self.in_use_by_pod
+            .lock()
+            .insert((pod.uid().to_owned(), source.to_owned()));
         if !is_mounted {
             self.warn_unsupported_options(pod, name, options);
         }
-        let turn = self.directory_locks.acquire(resolved.clone()).await;
+        let guard = self.directory_locks.acquire(resolved.clone()).await;
         // A pod that uses the PVC twice, once read-only, may already have the mount.
         let is_in_use = is_mounted && fs_group::has_started(pod);
         if !read_only && !options.is_read_only() && !is_in_use {
@@ -169,7 +171,7 @@ impl NodeVolumes {
         }
         let (target, options) = (target.to_owned(), options.clone());
         blocking(move || {
-            let _turn = turn;
+            let _turn = guard;
             if !bind::is_mounted(&target)? {
                 bind::attach(&resolved, &target)?;
             }
@@ -191,14 +193,14 @@ impl NodeVolumes {
         let path = Path::new(&source.path);
         let device = access(path, |path| path.canonicalize().map_err(io_error("resolve", path))).await?;
         let is_writable = !read_only && !bind::BindMountOptions::parse(&options).is_read_only();
-        let (turn, place) = (self.directory_locks.acquire(device.clone()).await, target.to_owned());
+        let (guard, path) = (self.directory_locks.acquire(device.clone()).await, target.to_owned());
         // The lock moves into the task, which finishes even if the pod is deleted while its volume is formatted.
         let (_turn, was_mounted) = blocking(move || {
-            let was_mounted = bind::is_mounted(&place)?;
+            let was_mounted = bind::is_mounted(&path)?;
             if !was_mounted {
-                device::mount(&device, &place, source.fs_type.as_deref(), &options, is_writable)?;
+                device::mount(&device, &path, source.fs_type.as_deref(), &options, is_writable)?;
             }
-            Ok((turn, was_mounted))
+            Ok((guard, was_mounted))
         })
         .await?;
         let is_in_use = was_mounted && fs_group::has_started(pod);
@@ -214,7 +216,7 @@ impl NodeVolumes {
         &self,
         claim: &PersistentVolumeClaim,
         volume: &PersistentVolume,
-        place: &Path,
+        path: &Path,
     ) -> Result<VolumeValidity, VolumeError> {
         let spec = volume
             .spec
@@ -232,10 +234,10 @@ impl NodeVolumes {
             .and_then(|all| all.get("storage"))
             .filter(|_| has_grown)
         {
-            let (device, place) = (PathBuf::from(&source.path), place.to_owned());
+            let (device, path) = (PathBuf::from(&source.path), path.to_owned());
             blocking(move || {
-                if bind::is_local_volume_path(&place) && device::is_block_device(&device) {
-                    device::grow(&device, &place)?;
+                if bind::is_local_volume_path(&path) && device::is_block_device(&device) {
+                    device::grow(&device, &path)?;
                 }
                 Ok(())
             })

@@ -28,10 +28,10 @@ pub(super) fn write(directory: &Path, places: VolumePaths) -> Result<(), VolumeE
 
 /// Empty if the checkpoint is from an earlier boot.
 pub(super) fn read(directory: &Path) -> Result<VolumePaths, VolumeError> {
-    let (known, boot): (VolumePathCheckpoint, _) =
+    let (checkpoint, boot): (VolumePathCheckpoint, _) =
         (state_file::read(&directory.join(CHECKPOINT_FILE)), fs_group::boot_id()?);
-    Ok(if known.boot == boot {
-        known.places
+    Ok(if checkpoint.boot == boot {
+        checkpoint.places
     } else {
         VolumePaths::new()
     })
@@ -41,7 +41,7 @@ pub(super) fn read(directory: &Path) -> Result<VolumePaths, VolumeError> {
 pub(super) fn users(root: &Path, path: &Path) -> Result<Vec<PathBuf>, VolumeError> {
     let mut users = Vec::new();
     for pod in std::fs::read_dir(root.join("pods")).into_iter().flatten().flatten() {
-        if read(&pod.path())?.values().any(|place| place == path) {
+        if read(&pod.path())?.values().any(|host_path| host_path == path) {
             users.push(pod.path());
         }
     }
@@ -65,20 +65,20 @@ mod tests {
     fn paths_survive_a_kubelet_restart_but_not_a_reboot() -> anyhow::Result<()> {
         let root = tempfile::tempdir()?;
         let directory = root.path().join("uid");
-        let places: VolumePaths = [("data".to_owned(), PathBuf::from("/mnt/data"))].into();
+        let paths: VolumePaths = [("data".to_owned(), PathBuf::from("/mnt/data"))].into();
         assert_eq!(read(&directory)?, VolumePaths::new(), "as after an earlier kubelet");
-        write(&directory, places.clone())?;
-        assert_eq!(read(&directory)?, places);
+        write(&directory, paths.clone())?;
+        assert_eq!(read(&directory)?, paths);
         let boot = "another".to_owned();
         state_file::write(
             &directory.join(CHECKPOINT_FILE),
             &VolumePathCheckpoint {
                 boot,
-                places: places.clone(),
+                places: paths.clone(),
             },
         )?;
         assert_eq!(read(&directory)?, VolumePaths::new());
-        write(&directory, places)?;
+        write(&directory, paths)?;
         remove(&directory)?;
         remove(&directory)?;
         assert_eq!(read(&directory)?, VolumePaths::new());

@@ -20,7 +20,7 @@ struct CollectedFiles {
     files: VolumePayload,
     /// Includes files that a later source replaced.
     size: usize,
-    lasts: VolumeValidity,
+    validity: VolumeValidity,
 }
 
 impl Default for CollectedFiles {
@@ -28,14 +28,14 @@ impl Default for CollectedFiles {
         Self {
             files: VolumePayload::new(),
             size: 0,
-            lasts: VolumeValidity::Always,
+            validity: VolumeValidity::Always,
         }
     }
 }
 
 impl CollectedFiles {
-    fn limit_validity(&mut self, lasts: VolumeValidity) {
-        self.lasts = self.lasts.min(lasts);
+    fn limit_validity(&mut self, validity: VolumeValidity) {
+        self.validity = self.validity.min(validity);
     }
 }
 
@@ -75,7 +75,7 @@ impl PayloadCollector<'_> {
         // After a failure, the volume keeps its previous contents.
         let size = if outcome.is_ok() { out.size } else { previous };
         self.budget.resize(self.pod, self.volume, size)?;
-        outcome.map(|()| (out.files, out.lasts))
+        outcome.map(|()| (out.files, out.validity))
     }
 
     async fn collect_into(&self, files: FileVolumeSource<'_>, out: &mut CollectedFiles) -> Result<(), VolumeError> {

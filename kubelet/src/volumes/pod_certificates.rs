@@ -148,11 +148,11 @@ async fn request(
     let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
     let account = cluster.service_account(pod.namespace(), account.unwrap_or("default"));
     let account = account.await?;
-    let place = KEY_QUEUE.acquire(pod.namespace().to_owned()).await;
-    let turn = KEY_GENERATION.acquire().await;
+    let queue_permit = KEY_QUEUE.acquire(pod.namespace().to_owned()).await;
+    let generation_permit = KEY_GENERATION.acquire().await;
     let key_type = source.key_type.clone();
     let key = super::blocking(move || {
-        let _permits = (place, turn);
+        let _permits = (queue_permit, generation_permit);
         keys::generate(&key_type).map_err(|error| VolumeError::Certificate(format!("cannot generate a key: {error}")))
     });
     let (key, node) = (key.await?, cluster.node());

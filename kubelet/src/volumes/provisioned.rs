@@ -165,10 +165,10 @@ mod tests {
 
     use super::*;
 
-    fn volume(name: &str, path: &str, maker: &str) -> PersistentVolume {
+    fn volume(name: &str, path: &str, provisioner: &str) -> PersistentVolume {
         let mut volume = PersistentVolume::default();
         volume.metadata.name = Some(name.into());
-        volume.metadata.annotations = Some([(PROVISIONER_ANNOTATION.0.to_owned(), maker.to_owned())].into());
+        volume.metadata.annotations = Some([(PROVISIONER_ANNOTATION.0.to_owned(), provisioner.to_owned())].into());
         volume.spec = Some(PersistentVolumeSpec {
             local: Some(LocalVolumeSource {
                 path: path.into(),

@@ -18,7 +18,7 @@ struct VolumeScheduleEntry {
     due: Option<Instant>,
     is_at_work: bool,
     /// `None` until it is set up.
-    lasts: Option<VolumeValidity>,
+    validity: Option<VolumeValidity>,
     backoff: Backoff,
 }
 
@@ -40,14 +40,14 @@ pub(super) struct DueVolumes {
 }
 
 impl VolumeSchedule {
-    /// Adds a volume, due immediately, unless it is known. `record_success` means that an earlier kubelet set it up.
-    pub(super) fn add(&mut self, name: &str, stands: bool, now: Instant) {
+    /// Adds a volume, due immediately, unless it is known. An earlier kubelet may have set it up.
+    pub(super) fn add(&mut self, name: &str, is_set_up: bool, now: Instant) {
         self.0.entry(name.to_owned()).or_insert_with(|| {
-            let (first, last) = if stands { REFRESH_BACKOFF } else { SETUP_BACKOFF };
+            let (first, last) = if is_set_up { REFRESH_BACKOFF } else { SETUP_BACKOFF };
             VolumeScheduleEntry {
                 due: Some(now),
                 is_at_work: false,
-                lasts: stands.then_some(VolumeValidity::PERIODIC),
+                validity: is_set_up.then_some(VolumeValidity::PERIODIC),
                 backoff: Backoff::new(first, last),
             }
         });
@@ -73,12 +73,12 @@ impl VolumeSchedule {
         }
     }
 
-    pub(super) fn record_success(&mut self, name: &str, lasts: VolumeValidity, now: Instant) {
+    pub(super) fn record_success(&mut self, name: &str, validity: VolumeValidity, now: Instant) {
         if let Some(entry) = self.0.get_mut(name) {
             entry.is_at_work = false;
-            entry.lasts = Some(lasts);
+            entry.validity = Some(validity);
             entry.backoff = Backoff::new(REFRESH_BACKOFF.0, REFRESH_BACKOFF.1);
-            if let VolumeValidity::For(time) | VolumeValidity::AsCertificates(time) = lasts {
+            if let VolumeValidity::For(time) | VolumeValidity::AsCertificates(time) = validity {
                 entry.schedule_by(now + time.max(MIN_REFRESH_INTERVAL));
             }
         }
@@ -95,14 +95,14 @@ impl VolumeSchedule {
     /// Marks the volumes as due that have certificates or may be waiting for them. The delay merges bursts of changes.
     pub(super) fn on_certificate_change(&mut self, now: Instant) {
         let all = self.0.values_mut();
-        all.filter(|entry| matches!(entry.lasts, None | Some(VolumeValidity::AsCertificates(_))))
+        all.filter(|entry| matches!(entry.validity, None | Some(VolumeValidity::AsCertificates(_))))
             .for_each(|entry| entry.schedule_by(now + MIN_REFRESH_INTERVAL));
     }
 
     /// Marks all volumes that can change as due.
     pub(super) fn on_pod_change(&mut self, now: Instant) {
         let all = self.0.values_mut();
-        all.filter(|entry| entry.lasts != Some(VolumeValidity::Always))
+        all.filter(|entry| entry.validity != Some(VolumeValidity::Always))
             .for_each(|entry| entry.schedule_by(now));
     }
 }
@@ -163,12 +163,12 @@ mod tests {
     #[test]
     fn failure_backs_off_only_its_own_volume() {
         let start = Instant::now();
-        let pauses = |stands: bool, count: usize| -> Vec<Duration> {
+        let pauses = |is_set_up: bool, count: usize| -> Vec<Duration> {
             let (mut all, mut now) = (VolumeSchedule::default(), start);
             all.add("good", true, start);
             all.mark_started("good");
             all.record_success("good", VolumeValidity::Always, start);
-            all.add("bad", stands, start);
+            all.add("bad", is_set_up, start);
             let mut found = Vec::new();
             for _ in 0..count {
                 assert_eq!(all.next(now), next(&["bad"], None));
@@ -180,10 +180,10 @@ mod tests {
             }
             found
         };
-        for (stands, expected) in [(false, [1, 2, 4, 8, 16, 30, 30]), (true, [5, 10, 20, 40, 60, 60, 60])] {
-            for (found, expected) in pauses(stands, expected.len()).into_iter().zip(expected) {
+        for (is_set_up, expected) in [(false, [1, 2, 4, 8, 16, 30, 30]), (true, [5, 10, 20, 40, 60, 60, 60])] {
+            for (found, expected) in pauses(is_set_up, expected.len()).into_iter().zip(expected) {
                 let part = found.as_secs_f64() / f64::from(expected);
-                assert!((0.8..=1.2).contains(&part), "{stands}: {found:?} for {expected} s");
+                assert!((0.8..=1.2).contains(&part), "{is_set_up}: {found:?} for {expected} s");
             }
         }
     }

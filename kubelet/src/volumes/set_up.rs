@@ -18,8 +18,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReadyVolume {
     /// The host path.
-    pub place: PathBuf,
-    pub lasts: VolumeValidity,
+    pub path: PathBuf,
+    pub validity: VolumeValidity,
 }
 
 /// How long a volume stays up to date.
@@ -61,10 +61,10 @@ fn empty_volume_interval(pod: &Pod, now: Timestamp) -> Duration {
     (now.duration_since(created).unsigned_abs() / 5).clamp(Duration::from_secs(2), REFRESH_INTERVAL)
 }
 
-fn permanent(place: PathBuf) -> ReadyVolume {
+fn permanent(path: PathBuf) -> ReadyVolume {
     ReadyVolume {
-        place,
-        lasts: VolumeValidity::Always,
+        path,
+        validity: VolumeValidity::Always,
     }
 }
 
@@ -82,15 +82,15 @@ impl NodeVolumes {
         let mut all = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let volume = all.find(|volume| volume.name == name);
         let volume = volume.ok_or_else(|| failed(VolumeError::NoVolume(name.to_owned())))?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let outcome = self.set_up_by_source(pod, facts, volume).await;
         let status = if outcome.is_ok() { "success" } else { "fail-unknown" };
-        let place = outcome.as_ref().ok().map(|standing| standing.place.as_path());
-        let plugin = PodVolumeSource::classify(pod, volume).plugin_name(place);
+        let path = outcome.as_ref().ok().map(|ready| ready.path.as_path());
+        let plugin = PodVolumeSource::classify(pod, volume).plugin_name(path);
         self.metrics
             .storage
             .with_label_values(&["false", "volume_mount", status, plugin])
-            .observe(begun.elapsed().as_secs_f64());
+            .observe(started.elapsed().as_secs_f64());
         outcome.map_err(failed)
     }
 
@@ -104,17 +104,17 @@ impl NodeVolumes {
         match PodVolumeSource::classify(pod, volume) {
             PodVolumeSource::Files(files) => self.set_up_files(pod, facts, &volume.name, files).await,
             PodVolumeSource::EmptyDir(source) => {
-                let place = self.volume_directory(uid, "empty-dir", &volume.name);
+                let host_path = self.volume_directory(uid, "empty-dir", &volume.name);
                 let medium = medium::medium_of(source, pod, &facts.allocatable)?;
                 let state = self.pod_directory(uid).join("plugins/kubernetes.io~empty-dir");
                 Self::empty_dir(
-                    place.clone(),
+                    host_path.clone(),
                     state.join(&volume.name),
                     medium,
                     fs_group::pod_fs_group(pod),
                 )
                 .await?;
-                Ok(permanent(place))
+                Ok(permanent(host_path))
             }
             PodVolumeSource::HostPath(source) => {
                 let (path, kind) = (PathBuf::from(&source.path), source.type_.clone().unwrap_or_default());
@@ -123,15 +123,18 @@ impl NodeVolumes {
             }
             PodVolumeSource::Claim { name, read_only } => self.set_up_pvc(pod, &volume.name, &name, read_only).await,
             PodVolumeSource::Csi(source) => {
-                let place = self
+                let host_path = self
                     .csi
                     .publish_ephemeral(pod, &volume.name, source, &self.tokens)
                     .await?;
-                let lasts = match self.csi.requires_republish(&place) {
+                let validity = match self.csi.requires_republish(&host_path) {
                     true => VolumeValidity::PERIODIC,
                     false => VolumeValidity::Always,
                 };
-                Ok(ReadyVolume { place, lasts })
+                Ok(ReadyVolume {
+                    path: host_path,
+                    validity,
+                })
             }
             PodVolumeSource::Nfs(source) => {
                 let export = nfs::NfsMountSpec::new(source, false, Vec::new());
@@ -168,9 +171,9 @@ impl NodeVolumes {
             pod,
             facts,
         };
-        let (payload, mut lasts) = collector.collect(files).await?;
-        if payload.is_empty() && lasts == VolumeValidity::PERIODIC {
-            lasts = VolumeValidity::For(empty_volume_interval(pod, Timestamp::now()));
+        let (payload, mut validity) = collector.collect(files).await?;
+        if payload.is_empty() && validity == VolumeValidity::PERIODIC {
+            validity = VolumeValidity::For(empty_volume_interval(pod, Timestamp::now()));
         }
         let (kind, in_memory) = match files {
             FileVolumeSource::ConfigMap(_) => ("configmap", false),
@@ -178,8 +181,8 @@ impl NodeVolumes {
             FileVolumeSource::DownwardApi(_) => ("downward-api", false),
             FileVolumeSource::Projected(_) => ("projected", true),
         };
-        let place = self.volume_directory(pod.metadata.uid.as_deref().unwrap_or_default(), kind, name);
-        let (target, group) = (place.clone(), fs_group::pod_fs_group(pod));
+        let path = self.volume_directory(pod.metadata.uid.as_deref().unwrap_or_default(), kind, name);
+        let (target, group) = (path.clone(), fs_group::pod_fs_group(pod));
         blocking(move || {
             local::create_dir(&target, 0o777)?;
             if in_memory {
@@ -189,20 +192,20 @@ impl NodeVolumes {
             Ok(())
         })
         .await?;
-        Ok(ReadyVolume { place, lasts })
+        Ok(ReadyVolume { path, validity })
     }
 
     async fn empty_dir(
-        place: PathBuf,
+        path: PathBuf,
         state: PathBuf,
         medium: EmptyDirMedium,
         group: Option<u32>,
     ) -> Result<(), VolumeError> {
         blocking(move || {
-            let is_new = local::empty_dir(&place, medium)?;
+            let is_new = local::empty_dir(&path, medium)?;
             let Some(group) = group else { return Ok(()) };
             if is_new {
-                fs_group::apply_recursive(&place, group, || false)?;
+                fs_group::apply_recursive(&path, group, || false)?;
             }
             // Without this file, upstream's kubelet would apply the group again when it adopts the pod.
             local::create_dir(&state, 0o750)?;
@@ -239,16 +242,16 @@ impl NodeVolumes {
             let directory = self.pod_directory(pod.metadata.uid.as_deref().unwrap_or_default());
             blocking(move || supplemental_groups::record(&directory, group)).await?;
         }
-        if let Some(place) = self
+        if let Some(path) = self
             .csi
             .publish_persistent(pod, &volume, read_only, &self.tokens)
             .await?
         {
-            self.csi.expand(&claim, &volume, &place).await?;
+            self.csi.expand(&claim, &volume, &path).await?;
             // It may be expanded later.
             return Ok(ReadyVolume {
-                place,
-                lasts: VolumeValidity::PERIODIC,
+                path,
+                validity: VolumeValidity::PERIODIC,
             });
         }
         if let Some(export) = nfs::NfsMountSpec::persistent(&volume, read_only) {
@@ -261,9 +264,9 @@ impl NodeVolumes {
         if volume.spec.as_ref().is_some_and(predicates::attachment::is_san) {
             return self.set_up_san(pod, &volume, read_only).await.map(permanent);
         }
-        let place = self.set_up_node_local(pod, &claim, &volume, read_only).await?;
-        let lasts = self.expand_local(&claim, &volume, &place).await?;
-        Ok(ReadyVolume { place, lasts })
+        let path = self.set_up_node_local(pod, &claim, &volume, read_only).await?;
+        let validity = self.expand_local(&claim, &volume, &path).await?;
+        Ok(ReadyVolume { path, validity })
     }
 }
 

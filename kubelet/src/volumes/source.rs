@@ -93,7 +93,7 @@ impl<'a> PodVolumeSource<'a> {
     }
 
     /// Upstream's plugin name. For a PVC it is derived from the volume's path.
-    pub(crate) fn plugin_name(&self, place: Option<&Path>) -> &'static str {
+    pub(crate) fn plugin_name(&self, path: Option<&Path>) -> &'static str {
         match self {
             Self::Files(FileVolumeSource::ConfigMap(_)) => "kubernetes.io/configmap",
             Self::Files(FileVolumeSource::Secret(_)) => "kubernetes.io/secret",
@@ -104,8 +104,8 @@ impl<'a> PodVolumeSource<'a> {
             Self::Csi(_) => "kubernetes.io/csi",
             Self::Nfs(_) => "kubernetes.io/nfs",
             Self::Image(_) => "kubernetes.io/image",
-            Self::Claim { .. } if place.is_some_and(super::csi::is_csi_volume_path) => "kubernetes.io/csi",
-            Self::Claim { .. } if place.is_some_and(super::nfs::is_nfs_volume_path) => "kubernetes.io/nfs",
+            Self::Claim { .. } if path.is_some_and(super::csi::is_csi_volume_path) => "kubernetes.io/csi",
+            Self::Claim { .. } if path.is_some_and(super::nfs::is_nfs_volume_path) => "kubernetes.io/nfs",
             Self::Claim { .. } | Self::Unsupported(_) => "kubernetes.io/local-volume",
         }
     }
@@ -194,7 +194,7 @@ mod tests {
             (certificate, None, "projected", true, false),
             (json!({"image": {"reference": "i"}}), None, "image", true, false),
         ];
-        for (source, place, plugin, is_read_only, is_ephemeral) in table {
+        for (source, path, plugin, is_read_only, is_ephemeral) in table {
             let mut volume = source.clone();
             volume["name"] = "v".into();
             let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [], "volumes": [volume]}});
@@ -202,7 +202,7 @@ mod tests {
             let volume = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).next();
             let found = volume.map(|volume| PodVolumeSource::classify(&pod, volume));
             let found = found.ok_or_else(|| anyhow::anyhow!("no volume"))?;
-            assert_eq!(found.plugin_name(place), format!("kubernetes.io/{plugin}"), "{source}");
+            assert_eq!(found.plugin_name(path), format!("kubernetes.io/{plugin}"), "{source}");
             assert_eq!(
                 (found.is_read_only(), found.is_ephemeral()),
                 (is_read_only, is_ephemeral),

@@ -12,26 +12,26 @@ use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path, PathBuf};
 
-/// Bind-mounts `volume/sub` at `place` and returns `place`. A missing `sub` is created as a directory.
-pub(super) fn bind(volume: &Path, sub: &str, place: PathBuf) -> Result<PathBuf, VolumeError> {
-    if is_mount_point(&place)? {
-        return Ok(place);
+/// Bind-mounts `volume/sub` at `path` and returns `path`. A missing `sub` is created as a directory.
+pub(super) fn bind(volume: &Path, sub: &str, path: PathBuf) -> Result<PathBuf, VolumeError> {
+    if is_mount_point(&path)? {
+        return Ok(path);
     }
     let found = open_sub_path(volume, Path::new(sub))?;
     let source = proc_fd_path(&found);
     let is_dir = std::fs::metadata(&source).map_err(io_error("stat", &source))?.is_dir();
     if is_dir {
-        create_dir(&place, 0o750)?;
+        create_dir(&path, 0o750)?;
     } else {
-        if let Some(parent) = place.parent() {
+        if let Some(parent) = path.parent() {
             create_dir(parent, 0o750)?;
         }
-        std::fs::write(&place, b"").map_err(io_error("create", &place))?;
+        std::fs::write(&path, b"").map_err(io_error("create", &path))?;
     }
     let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
-    mount(Some(&source), &place, None::<&str>, flags, None::<&str>)
-        .map_err(|errno| io_error("bind-mount the subPath at", &place)(errno.into()))?;
-    Ok(place)
+    mount(Some(&source), &path, None::<&str>, flags, None::<&str>)
+        .map_err(|errno| io_error("bind-mount the subPath at", &path)(errno.into()))?;
+    Ok(path)
 }
 
 /// The kernel refuses every absolute link, even one that stays in the volume. Such a link is replaced with its relative

@@ -111,8 +111,8 @@ impl TokenManager {
         }
     }
 
-    fn store(&self, key: TokenCacheKey, text: String, expires_at: Timestamp, asked: i64) -> IssuedToken {
-        let life = lifetime(expires_at.duration_since(Timestamp::now()), asked);
+    fn store(&self, key: TokenCacheKey, text: String, expires_at: Timestamp, requested_seconds: i64) -> IssuedToken {
+        let life = lifetime(expires_at.duration_since(Timestamp::now()), requested_seconds);
         let now = Instant::now();
         let grant = IssuedToken {
             text,
@@ -136,12 +136,12 @@ impl TokenManager {
 
 /// A token's lifetime by its expiry and the local clock. It may be shorter than requested; if it is longer, the clock
 /// is wrong.
-fn lifetime(by_clock: SignedDuration, asked: i64) -> Duration {
-    let asked = Duration::from_secs(u64::try_from(asked).unwrap_or(0));
+fn lifetime(by_clock: SignedDuration, requested_seconds: i64) -> Duration {
+    let requested_seconds = Duration::from_secs(u64::try_from(requested_seconds).unwrap_or(0));
     let by_clock = Duration::try_from(by_clock).ok();
     by_clock
-        .filter(|life| !life.is_zero() && *life <= asked + Duration::from_secs(60))
-        .unwrap_or(asked)
+        .filter(|life| !life.is_zero() && *life <= requested_seconds + Duration::from_secs(60))
+        .unwrap_or(requested_seconds)
 }
 
 fn renew_after(life: Duration) -> Duration {
@@ -154,13 +154,13 @@ mod tests {
 
     #[test]
     fn token_is_renewed_in_time_despite_clock_skew() {
-        for (by_clock, asked, expected) in [
+        for (by_clock, requested_seconds, expected) in [
             (3600, 3600, 2880),
             (600, 3600, 480),
             (-10, 3600, 2880),
             (9000, 3600, 2880),
         ] {
-            let life = lifetime(SignedDuration::from_secs(by_clock), asked);
+            let life = lifetime(SignedDuration::from_secs(by_clock), requested_seconds);
             assert_eq!(renew_after(life).as_secs(), expected, "{by_clock}");
         }
         assert_eq!(renew_after(Duration::from_secs(1 << 30)), MAX_TOKEN_AGE);

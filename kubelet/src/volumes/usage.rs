@@ -11,10 +11,10 @@ const STATFS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl NodeVolumes {
     /// Uses the file system's counters, because the volume can be arbitrarily large. `None` for a block device.
-    pub(crate) async fn file_system_usage(&self, place: &Path) -> Result<Option<(FsSpace, DiskUsage)>, Unfinished> {
-        let path = place.to_owned();
+    pub(crate) async fn file_system_usage(&self, host_path: &Path) -> Result<Option<(FsSpace, DiskUsage)>, Unfinished> {
+        let path = host_path.to_owned();
         let read = on_own_thread(move || FsSpace::read(&path).ok().filter(|_| path.is_dir()));
-        let Ok(Some(space)) = self.usage_calls.run(place.to_owned(), STATFS_TIMEOUT, read).await? else {
+        let Ok(Some(space)) = self.usage_calls.run(host_path.to_owned(), STATFS_TIMEOUT, read).await? else {
             return Ok(None);
         };
         let taken = DiskUsage {

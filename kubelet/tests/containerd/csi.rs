@@ -375,11 +375,11 @@ async fn csi_volumes_follow_the_pod_lifecycle() -> anyhow::Result<()> {
     }
     assert_eq!(calls("NodeStageVolume") - before, 1, "once for both");
     let measured = Arc::new(node.memory.pod("uid-d"));
-    node.meter
+    node.stats
         .disks
         .measure_pod(&measured, jiff::SignedDuration::ZERO)
         .await;
-    let found = node.meter.disks.get("uid-d");
+    let found = node.stats.disks.get("uid-d");
     let used = found.and_then(|found| {
         found
             .volumes

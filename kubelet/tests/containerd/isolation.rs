@@ -112,7 +112,7 @@ async fn hung_mount_does_not_stop_eviction() -> anyhow::Result<()> {
 
     let hung = hang(&share)?;
     let evicted = evict_until(&node, EvictionSignal::NodeFs, "uid-other").await;
-    let usage = node.meter.disks.get("uid-stuck").unwrap_or_default();
+    let usage = node.stats.disks.get("uid-stuck").unwrap_or_default();
     drop(hung);
     delete_all(&node).await?;
     evicted?;
@@ -129,11 +129,11 @@ async fn hung_shim_stops_neither_stats_nor_eviction() -> anyhow::Result<()> {
     let mut first_victim = sleeper(&[]);
     first_victim["priority"] = (-1).into();
     start(&node, "stuck", first_victim).await?;
-    node.meter.collect(StatsDetail::All).await?;
+    node.stats.collect(StatsDetail::All).await?;
     start(&node, "other", sleeper(&[])).await?;
 
     let shim = StoppedShim::of_pod(&node, "uid-stuck").await?;
-    let stats = tokio::time::timeout(Duration::from_secs(30), node.meter.collect(StatsDetail::All)).await;
+    let stats = tokio::time::timeout(Duration::from_secs(30), node.stats.collect(StatsDetail::All)).await;
     let evicted = evict_until(&node, EvictionSignal::Pids, "uid-other").await;
     drop(shim);
     delete_all(&node).await?;
@@ -156,7 +156,7 @@ async fn slow_runtime_does_not_hide_the_pod_that_fills_the_disk() -> anyhow::Res
     // containerd measures layers periodically.
     let measured = async {
         loop {
-            let stats = node.meter.collect(StatsDetail::All).await?;
+            let stats = node.stats.collect(StatsDetail::All).await?;
             let layer = stats.pod("uid-large").and_then(|pod| pod.containers[0].layer);
             if layer.is_some_and(|layer| layer.bytes >= 30 << 20) {
                 return anyhow::Ok(());
@@ -168,12 +168,12 @@ async fn slow_runtime_does_not_hide_the_pod_that_fills_the_disk() -> anyhow::Res
 
     // A provider that nothing has scraped knows no earlier sizes.
     let mut manager = pressure::manager(&node, always_exceeded(EvictionSignal::NodeFs));
-    manager.meter = std::sync::Arc::new(StatsProvider {
-        runtime: node.meter.runtime.clone(),
-        cgroups: node.meter.cgroups.clone(),
-        root: node.meter.root.clone(),
-        admitted: node.meter.admitted.clone(),
-        disks: node.meter.disks.clone(),
+    manager.stats = std::sync::Arc::new(StatsProvider {
+        runtime: node.stats.runtime.clone(),
+        cgroups: node.stats.cgroups.clone(),
+        root: node.stats.root.clone(),
+        admitted: node.stats.admitted.clone(),
+        disks: node.stats.disks.clone(),
         rates: Default::default(),
         layers: Default::default(),
     });

@@ -183,8 +183,8 @@ async fn symlinked_volume_gets_its_options_and_cleanup_preserves_data_and_submou
 
     node.apply(pod_with_claim("orphan", 7, false, "sleep 1000")?);
     let running = std::sync::Arc::new(node.until("uid-orphan", "readiness", ready).await?);
-    node.meter.disks.measure_pod(&running, jiff::SignedDuration::ZERO).await;
-    let used = node.meter.disks.get("uid-orphan").map(|disk| disk.ephemeral().bytes);
+    node.stats.disks.measure_pod(&running, jiff::SignedDuration::ZERO).await;
+    let used = node.stats.disks.get("uid-orphan").map(|disk| disk.ephemeral().bytes);
     assert!(used.is_some_and(|bytes| bytes < 1 << 20), "{used:?}");
 
     // Orphan cleanup, in a kubelet whose root directory is a symlink.

@@ -49,8 +49,8 @@ pub(super) fn manager(node: &TestKubelet, threshold: EvictionThreshold) -> Evict
         },
         pods_memory: node.deps.node.pods_memory,
         pods: node.pod_workers.clone(),
-        admitted: node.meter.admitted.clone(),
-        meter: node.meter.clone(),
+        admitted: node.stats.admitted.clone(),
+        stats: node.stats.clone(),
         cluster: node.deps.cluster.clone(),
         metrics: node.deps.metrics.clone(),
         collector: collector(node),
@@ -72,7 +72,7 @@ async fn pod_using_too_much_memory_is_evicted() -> anyhow::Result<()> {
     node.until("uid-greedy", "readiness", ready).await?;
     node.until("uid-modest", "readiness", ready).await?;
 
-    let stats = node.meter.collect(StatsDetail::All).await?;
+    let stats = node.stats.collect(StatsDetail::All).await?;
     let seen = stats.pod("uid-greedy").cloned().unwrap_or_default();
     let memory = seen.group.usage.memory.unwrap_or_default();
     assert!(memory.working_set > 60 * MEBIBYTE, "{memory:?}");
@@ -178,7 +178,7 @@ async fn garbage_is_collected_before_any_pod_is_evicted() -> anyhow::Result<()> 
             == 1
     };
     node.until("uid-half", "end of one container", ended).await?;
-    node.eventually("release", || node.meter.admitted.get("uid-over").is_none())
+    node.eventually("release", || node.stats.admitted.get("uid-over").is_none())
         .await?;
 
     node.apply(node.memory.pod("uid-over"));

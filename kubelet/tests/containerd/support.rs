@@ -229,7 +229,7 @@ oom_score = 0
 pub struct TestKubelet {
     pub deps: Arc<PodWorkerDeps>,
     pub pod_workers: Arc<PodWorkers>,
-    pub meter: Arc<StatsProvider>,
+    pub stats: Arc<StatsProvider>,
     pub pods: Arc<PodManager>,
     pub memory: Arc<FakeCluster>,
     /// Sets the node's pressure conditions.
@@ -348,7 +348,7 @@ impl TestKubelet {
         Ok(Self {
             deps,
             pod_workers,
-            meter: stats,
+            stats,
             pods,
             memory,
             pressures,

@@ -108,9 +108,9 @@ mod tests {
             ("", "(last backup: none);", true),
         ] {
             let map = json!({"data": {"machine": "alpha", "folder": "/srv", "taken": taken, "problem": "disk full", "problemAfter": "2026-03-04T00:00:00Z"}});
-            let (text, trouble) = BackupRecord::from_config_map(&map).describe(now);
+            let (text, is_problem) = BackupRecord::from_config_map(&map).describe(now);
             assert!(text.contains(expected), "{text}");
-            assert_eq!(trouble, is_trouble, "{taken}");
+            assert_eq!(is_problem, is_trouble, "{taken}");
         }
     }
 }

@@ -63,7 +63,7 @@ impl Findings {
             .entry((problem.object.clone(), problem.reason))
             .or_insert(next);
         match self.problems.get_mut(index) {
-            Some(known) => known.severity = known.severity.min(problem.severity),
+            Some(existing) => existing.severity = existing.severity.min(problem.severity),
             None => self.problems.push(problem),
         }
         involved.iter().for_each(|object| self.involve(index, object));

@@ -77,9 +77,9 @@ fn watch(setup: &mut ControllerSetup, queue: &Queue<ObjectKey>) {
             waking.add(key_of(&event.object().spec["volumeSnapshotRef"]));
         }
     });
-    let (waking, known) = (queue.clone(), snapshots.lazy_cache());
+    let (waking, cache) = (queue.clone(), snapshots.lazy_cache());
     let wake_snapshots_of = move |claim: ObjectKey| {
-        let all = known.by_index(SOURCE, &claim.to_string());
+        let all = cache.by_index(SOURCE, &claim.to_string());
         all.iter()
             .filter(|it| it.status["readyToUse"] != true)
             .for_each(|it| waking.add(it.key()));
@@ -91,11 +91,11 @@ fn watch(setup: &mut ControllerSetup, queue: &Queue<ObjectKey>) {
             waking.add(ObjectKey::new(event.object().namespace(), name));
         }
     });
-    let (waking, known) = (queue.clone(), contents.lazy_cache());
+    let (waking, cache) = (queue.clone(), contents.lazy_cache());
     setup.informers.persistent_volumes.on_event(move |event| {
         if let Some(content) = copy::content_of(event.object()) {
             waking.add(ObjectKey::new("", content));
-            known
+            cache
                 .by_index(SOURCE, event.object().name())
                 .iter()
                 .for_each(|it| waking.add(it.key()));

@@ -498,10 +498,10 @@ impl VolumeController {
             holder.name.clone().unwrap_or_default(),
         );
         let is_it = |claim: &PersistentVolumeClaim| claim.uid() == uid;
-        let known = self.claims.get(&key).filter(|claim| is_it(claim));
+        let cached = self.claims.get(&key).filter(|claim| is_it(claim));
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-        if known.is_some() || uid.is_empty() || matches!(phase, Some("Released" | "Failed")) {
-            return Ok(known);
+        if cached.is_some() || uid.is_empty() || matches!(phase, Some("Released" | "Failed")) {
+            return Ok(cached);
         }
         match self
             .client

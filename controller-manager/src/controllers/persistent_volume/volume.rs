@@ -66,15 +66,17 @@ pub(super) fn policy(volume: &PersistentVolume) -> &str {
 }
 
 fn reclaim(volume: &PersistentVolume) -> ReclaimAction {
-    let maker = volume.annotations().get(PROVISIONED_BY).map(String::as_str);
-    match (policy(volume), maker) {
+    let provisioner = volume.annotations().get(PROVISIONED_BY).map(String::as_str);
+    match (policy(volume), provisioner) {
         ("Recycle", _) if recycle::is_recyclable(volume) => ReclaimAction::Recycle,
         ("Recycle", _) => ReclaimAction::Fail {
             reason: "VolumeFailedRecycle",
             message: "No recycler plugin found for the volume!".into(),
         },
         // The node's kubelet deletes the directory and then the PV; a CSI driver deletes its own volumes.
-        ("Delete", Some(maker)) if maker == local_provisioner::PROVISIONER || !maker.starts_with("kubernetes.io/") => {
+        ("Delete", Some(provisioner))
+            if provisioner == local_provisioner::PROVISIONER || !provisioner.starts_with("kubernetes.io/") =>
+        {
             ReclaimAction::Leave
         }
         ("Delete", _) => ReclaimAction::Fail {
@@ -94,10 +96,11 @@ mod tests {
 
     use super::*;
 
-    fn volume(holder: Option<&str>, policy: &str, maker: Option<&str>) -> PersistentVolume {
+    fn volume(holder: Option<&str>, policy: &str, provisioner: Option<&str>) -> PersistentVolume {
         let mut volume = PersistentVolume::default();
         volume.metadata.name = Some("pv".into());
-        volume.metadata.annotations = maker.map(|maker| [(PROVISIONED_BY.to_owned(), maker.to_owned())].into());
+        volume.metadata.annotations =
+            provisioner.map(|provisioner| [(PROVISIONED_BY.to_owned(), provisioner.to_owned())].into());
         volume.spec = Some(PersistentVolumeSpec {
             claim_ref: holder.map(|uid| ObjectReference {
                 uid: Some(uid.into()),

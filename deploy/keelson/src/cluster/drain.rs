@@ -44,7 +44,7 @@ pub async fn drain(api: &ApiClient, node: &str, is_selected: fn(&Value) -> bool,
         // A replacement that tolerates the cordon would be evicted forever.
         let is_known = |pod: &Value| {
             pods.iter()
-                .any(|known| known["metadata"]["uid"] == pod["metadata"]["uid"])
+                .any(|other| other["metadata"]["uid"] == pod["metadata"]["uid"])
         };
         pods = pods_on(api, node)
             .await?

@@ -156,8 +156,8 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         "{address} is this host's address; the virtual IP must not belong to any node"
     );
     let cluster = Path::new(CLUSTER_DIR);
-    let mut register = NodeList::load(cluster)?;
-    match register.local_node() {
+    let mut node_list = NodeList::load(cluster)?;
+    match node_list.local_node() {
         Some(own) => ensure!(
             own.name == name,
             "this host is already set up as node {}; to reconfigure it, run `keelson init --name {}`",
@@ -168,7 +168,7 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
             let found = HostState::read(Path::new("/"));
             if let InitMode::TakeOver(machine) = found.init_mode(&name, address)? {
                 let keys = Path::new(install::CONFIG_DIR).join("pki");
-                register.take_over(&keys, machine, OffsetDateTime::now_utc())?;
+                node_list.take_over(&keys, machine, OffsetDateTime::now_utc())?;
                 output::line(format_args!(
                     "reusing the existing cluster's keys in {}; its other nodes must be added again",
                     keys.display()
@@ -177,22 +177,22 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         }
     }
     // On a repeated init the API server may be down, and other nodes may have joined since.
-    let _ = sync_node_list(&mut register)?;
+    let _ = sync_node_list(&mut node_list)?;
     // An unmounted disk looks like lost data, and workers that reach an empty cluster stop their pods.
     let may_create = arguments.allow_empty || init_config::is_new_cluster() || !bootstrap::is_data_missing();
     ensure!(
-        may_create || register.count_control_planes() > 1,
+        may_create || node_list.count_control_planes() > 1,
         "this node's cluster has no data in /var/lib/kube-apiserver; mount its disk, or run `keelson restore`; to continue with an empty cluster, add --allow-empty"
     );
-    let has_moved = register.local_node().is_some_and(|own| own.address != address);
+    let has_moved = node_list.local_node().is_some_and(|own| own.address != address);
     if virtual_address.is_some() {
-        register.set_virtual_address(virtual_address)?;
+        node_list.set_virtual_address(virtual_address)?;
     }
     init_config::begin(&wanted)?;
-    register.set_api_names(wanted.api_names())?;
+    node_list.set_api_names(wanted.api_names())?;
     let bundle = JoinBundle {
         revision,
-        ..register.add(&name, address, true)?
+        ..node_list.add(&name, address, true)?
     };
     let start = || install_bundle(&bundle, arguments.without_gateway);
     if may_create {
@@ -202,11 +202,11 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         start()?;
     }
     if let Some(revision) = &bundle.revision {
-        block_on(init_config::finish(&register.api()?, revision, &wanted))??;
+        block_on(init_config::finish(&node_list.api()?, revision, &wanted))??;
     }
     // Before the agent starts, which follows the cluster's virtual IP.
     if let Some(address) = virtual_address {
-        virtual_address::publish(&register, address)?;
+        virtual_address::publish(&node_list, address)?;
     }
     agent::enable()?;
     if wanted.backup.is_some()
@@ -215,15 +215,15 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         output::line(format_args!("warning: {error:#}"));
     }
     if has_moved {
-        let _ = sync_node_list(&mut register)?;
-        for machine in register.others() {
+        let _ = sync_node_list(&mut node_list)?;
+        for machine in node_list.others() {
             output::line(format_args!(
                 "{}: {OLD_ADDRESS_WARNING}; run {}",
                 machine.name,
                 rejoin_commands(machine)
             ));
         }
-        for name in register.unlisted_nodes() {
+        for name in node_list.unlisted_nodes() {
             output::line(format_args!(
                 "{name}: {OLD_ADDRESS_WARNING}; run one of the join commands below on that node"
             ));
@@ -234,7 +234,7 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         cluster.join("pki/admin.kubeconfig").display()
     ));
     if !arguments.without_tokens
-        && let Err(error) = token::print_join_commands(&register)
+        && let Err(error) = token::print_join_commands(&node_list)
     {
         output::line(format_args!(
             "cannot create a join token ({error:#}); retry with `keelson token create`"
@@ -300,9 +300,9 @@ pub fn node(command: &NodeCommand) -> Result<()> {
             control_plane,
             output,
         } => {
-            let mut register = load_node_list()?;
-            sync_node_list_or_warn(&mut register)?;
-            add(&mut register, name, *address, *control_plane, output)
+            let mut node_list = load_node_list()?;
+            sync_node_list_or_warn(&mut node_list)?;
+            add(&mut node_list, name, *address, *control_plane, output)
         }
         NodeCommand::Remove {
             name,
@@ -312,13 +312,13 @@ pub fn node(command: &NodeCommand) -> Result<()> {
             dry_run,
             timeout,
         } => {
-            let mut register = load_node_list()?;
-            let is_own = register.local_node().is_some_and(|own| own.name == *name);
+            let mut node_list = load_node_list()?;
+            let is_own = node_list.local_node().is_some_and(|own| own.name == *name);
             ensure!(
                 !is_own,
                 "{name} is this node; use `keelson reset` to remove it from the cluster"
             );
-            let api = register.api()?;
+            let api = node_list.api()?;
             let may_abandon = *abandon_volumes || *force;
             if let Some(target) = move_volumes_to {
                 block_on(node_volumes::move_away(&api, name, target, may_abandon, *dry_run))??;
@@ -328,51 +328,51 @@ pub fn node(command: &NodeCommand) -> Result<()> {
             if *dry_run {
                 return block_on(removal::ensure_known(&api, name))?;
             }
-            remove(&mut register, name, *force, *timeout)
+            remove(&mut node_list, name, *force, *timeout)
         }
     }
 }
 
-fn add(register: &mut NodeList, name: &str, address: IpAddr, control_plane: bool, output: &Path) -> Result<()> {
+fn add(node_list: &mut NodeList, name: &str, address: IpAddr, control_plane: bool, output: &Path) -> Result<()> {
     let bundle = JoinBundle {
         revision: files::applied()?,
-        ..register.add(name, address, control_plane)?
+        ..node_list.add(name, address, control_plane)?
     };
     bundle.write(output)?;
     // The node may have been removed earlier. If the cluster is unreachable, it cannot have been removed recently
     // either.
-    let _ = block_on(async { removal::unblock_registration(&register.api()?, name).await })?;
+    let _ = block_on(async { removal::unblock_registration(&node_list.api()?, name).await })?;
     // If this node's data were lost, its API server would have to query the new one before bootstrapping.
     if control_plane {
-        install::refresh(&register.refresh()?)?;
+        install::refresh(&node_list.refresh()?)?;
     }
     output::line(format_args!(
         "wrote {}; copy it to {name}, run `keelson join` with it there, then delete it",
         output.display()
     ));
-    if control_plane && register.count_control_planes() == 2 {
+    if control_plane && node_list.count_control_planes() == 2 {
         output::note(TWO_CONTROL_PLANES_WARNING);
     }
     Ok(())
 }
 
-fn remove(register: &mut NodeList, name: &str, forced: bool, timeout: Duration) -> Result<()> {
-    let neighbours = block_on(async { nodes::list(&register.api()?).await })??;
-    let server = neighbours
+fn remove(node_list: &mut NodeList, name: &str, forced: bool, timeout: Duration) -> Result<()> {
+    let cluster_nodes = block_on(async { nodes::list(&node_list.api()?).await })??;
+    let server = cluster_nodes
         .iter()
         .find(|machine| machine.name == name && machine.control_plane);
-    let was_node = block_on(async { removal::remove(&register.api()?, name, forced, timeout).await })??;
+    let was_node = block_on(async { removal::remove(&node_list.api()?, name, forced, timeout).await })??;
     if let Some(server) = server {
-        register.merge_cluster_nodes(&neighbours);
-        let servers = MembershipClient::at(register.servers())?;
+        node_list.merge_cluster_nodes(&cluster_nodes);
+        let servers = MembershipClient::at(node_list.servers())?;
         block_on(servers.remove_at(&server.server()))??;
     }
-    let was_listed = register.remove(name)?;
+    let was_listed = node_list.remove(name)?;
     ensure!(was_node || was_listed, "node {name} not found; see `kubectl get nodes`");
     output::line(format_args!(
         "removed {name} from the cluster; run `keelson reset` on it to clean up"
     ));
-    let record = block_on(async { record::read(&register.api()?).await })?;
+    let record = block_on(async { record::read(&node_list.api()?).await })?;
     if matches!(record, Ok(Some(record)) if record.machine == name) && !configured::is_set() {
         output::line(format_args!(
             "{name} was taking the cluster's daily backups; to continue them, set `backup` in the cluster configuration, or run `keelson backup enable` here with the same options"
@@ -385,9 +385,9 @@ fn remove(register: &mut NodeList, name: &str, forced: bool, timeout: Duration) 
 /// of real hosts; `None` means this node's own.
 pub fn renew(directory: Option<&Path>) -> Result<bool> {
     let cluster = Path::new(CLUSTER_DIR);
-    let mut register = NodeList::load(cluster)?;
+    let mut node_list = NodeList::load(cluster)?;
     let found = HostState::read(Path::new("/"));
-    if let (true, None, Some(machine)) = (register.is_empty(), directory, found.machine) {
+    if let (true, None, Some(machine)) = (node_list.is_empty(), directory, found.machine) {
         if !found.has_authority {
             block_on(renewal::renew_node())??;
             crate::node::api_servers::update(&machine)?;
@@ -395,17 +395,17 @@ pub fn renew(directory: Option<&Path>) -> Result<bool> {
             return Ok(true);
         }
         let pki = Path::new(install::CONFIG_DIR).join("pki");
-        register = renewal::load_or_create_node_list(machine, &pki, OffsetDateTime::now_utc(), None)?;
+        node_list = renewal::load_or_create_node_list(machine, &pki, OffsetDateTime::now_utc(), None)?;
     }
-    if register.is_empty() || directory.is_some_and(|directory| directory != cluster.join("pki")) {
+    if node_list.is_empty() || directory.is_some_and(|directory| directory != cluster.join("pki")) {
         return Ok(false);
     }
     let _lease = maintenance::begin("pki renew", Urgency::Requested)?;
-    install::install_credentials(&register.renew(OffsetDateTime::now_utc())?)?;
+    install::install_credentials(&node_list.renew(OffsetDateTime::now_utc())?)?;
     output::line("renewed all certificates; restarting the daemons that use them");
     units::restart_control_plane()?;
     gateway::reload_credentials(&Path::new(install::CONFIG_DIR).join("pki"));
-    for machine in register.others() {
+    for machine in node_list.others() {
         output::line(format_args!(
             "{}: keeps its old certificates until it renews them automatically, or until you run `keelson pki renew` on it",
             machine.name

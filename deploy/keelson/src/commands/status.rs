@@ -60,8 +60,8 @@ pub fn status() -> Result<()> {
     let mut troubles = report_units(&machine);
     troubles += block_on(crate::node::api_servers::report_status())?;
     if machine.raft_id.is_some() {
-        let mut register = NodeList::load(Path::new(CLUSTER_DIR))?;
-        troubles += block_on(report_cluster(&mut register, &machine))?;
+        let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
+        troubles += block_on(report_cluster(&mut node_list, &machine))?;
         troubles += super::manifests::report_status();
     }
     troubles += crate::node::agent::report_status();
@@ -144,16 +144,16 @@ fn unit_state(unit: &str) -> (String, bool) {
 /// of the node.
 fn print_unit(unit: &str, state: &str) {
     output::line(format_args!("  {unit:<26} {state}"));
-    let said = host::run("systemctl", &["show", "--value", "--property=StatusText", unit]);
-    let said = said.unwrap_or_default();
-    let failure = said.trim().strip_prefix(FAILURE_STATUS_PREFIX);
+    let status_text = host::run("systemctl", &["show", "--value", "--property=StatusText", unit]);
+    let status_text = status_text.unwrap_or_default();
+    let failure = status_text.trim().strip_prefix(FAILURE_STATUS_PREFIX);
     report::push(
         "units",
         json!({"name": unit, "state": state.split(':').next(), "failure": failure}),
     );
     // containerd sets its own status text.
-    if said.starts_with(FAILURE_STATUS_PREFIX) {
-        output::line(format_args!("  {:<26} {}", "", said.trim()));
+    if status_text.starts_with(FAILURE_STATUS_PREFIX) {
+        output::line(format_args!("  {:<26} {}", "", status_text.trim()));
     }
 }
 
@@ -172,15 +172,15 @@ fn report_gateway() -> usize {
 }
 
 /// Reports the store's members and the nodes.
-async fn report_cluster(register: &mut NodeList, machine: &NodeDescription) -> usize {
-    let neighbours = async { nodes::list(&register.api()?).await };
-    let neighbours = neighbours.await;
-    if let Ok(neighbours) = &neighbours {
-        register.merge_cluster_nodes(neighbours);
+async fn report_cluster(node_list: &mut NodeList, machine: &NodeDescription) -> usize {
+    let cluster_nodes = async { nodes::list(&node_list.api()?).await };
+    let cluster_nodes = cluster_nodes.await;
+    if let Ok(cluster_nodes) = &cluster_nodes {
+        node_list.merge_cluster_nodes(cluster_nodes);
     }
     output::line("\nAPI servers");
     let mut troubles = 0;
-    let states = async { MembershipClient::at(register.servers())?.states().await };
+    let states = async { MembershipClient::at(node_list.servers())?.states().await };
     match states.await {
         Ok(states) if states.is_empty() => {
             troubles += 1;
@@ -189,7 +189,7 @@ async fn report_cluster(register: &mut NodeList, machine: &NodeDescription) -> u
             );
         }
         Ok(states) => {
-            troubles += report_separate_clusters(register, &states).await;
+            troubles += report_separate_clusters(node_list, &states).await;
             for (member, state) in states {
                 member::record(&member, &state);
                 troubles += usize::from(state.is_err());
@@ -203,20 +203,20 @@ async fn report_cluster(register: &mut NodeList, machine: &NodeDescription) -> u
         }
     }
     output::line("\nnodes");
-    match neighbours {
-        Ok(neighbours) => {
+    match cluster_nodes {
+        Ok(cluster_nodes) => {
             let mut problems = troubles
-                + report_nodes(register, &neighbours).await
-                + report_clock_skew(register, &neighbours).await
-                + report_diagnosis(register, machine).await
-                + report_backups(register).await;
-            if let Ok(api) = register.api() {
+                + report_nodes(node_list, &cluster_nodes).await
+                + report_clock_skew(node_list, &cluster_nodes).await
+                + report_diagnosis(node_list, machine).await
+                + report_backups(node_list).await;
+            if let Ok(api) = node_list.api() {
                 problems += super::volume::list::report_status(&api).await;
                 problems += super::fencing::report_status(&api).await;
             }
-            report_dra_authorization(register).await;
+            report_dra_authorization(node_list).await;
             // An unreachable API is reported above.
-            let _ = report_unfinished_work(register).await;
+            let _ = report_unfinished_work(node_list).await;
             problems
         }
         Err(error) => {
@@ -306,16 +306,16 @@ async fn report_dra_authorization(nodes: &NodeList) {
 }
 
 /// Reports nodes whose clocks differ from this host's.
-async fn report_clock_skew(register: &NodeList, neighbours: &[ClusterNode]) -> usize {
+async fn report_clock_skew(node_list: &NodeList, cluster_nodes: &[ClusterNode]) -> usize {
     let list = async || {
-        register
+        node_list
             .api()?
             .list("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases", "")
             .await
     };
     let earlier = list().await.unwrap_or_default();
     let is_ready = |lease: &&Value| {
-        neighbours
+        cluster_nodes
             .iter()
             .any(|node| node.is_ready && lease["metadata"]["name"] == node.name)
     };
@@ -406,8 +406,8 @@ fn report_store_usage(diagnosis: &Report) {
 }
 
 /// Reports the state of the daily backups.
-async fn report_backups(register: &NodeList) -> usize {
-    let record = async { record::read(&register.api()?).await };
+async fn report_backups(node_list: &NodeList) -> usize {
+    let record = async { record::read(&node_list.api()?).await };
     let (text, is_trouble) = match record.await {
         Ok(Some(record)) => record::with_unit_state(record).describe(Timestamp::now()),
         Ok(None) if super::backup::configured::is_set() => {
@@ -427,10 +427,10 @@ async fn report_backups(register: &NodeList) -> usize {
     usize::from(is_trouble)
 }
 
-async fn report_nodes(register: &NodeList, neighbours: &[ClusterNode]) -> usize {
-    let objects = async { register.api()?.get("/api/v1/nodes").await };
+async fn report_nodes(node_list: &NodeList, cluster_nodes: &[ClusterNode]) -> usize {
+    let objects = async { node_list.api()?.get("/api/v1/nodes").await };
     let objects = objects.await.unwrap_or_default();
-    for node in neighbours {
+    for node in cluster_nodes {
         let state = if node.is_ready { "ready" } else { "not ready" };
         let mut objects = objects["items"].as_array().into_iter().flatten();
         let object = objects.find(|object| object["metadata"]["name"] == node.name);
@@ -450,7 +450,7 @@ async fn report_nodes(register: &NodeList, neighbours: &[ClusterNode]) -> usize 
             json!({"name": name, "address": address, "ready": node.is_ready, "version": version, "architecture": architecture}),
         );
     }
-    neighbours.iter().filter(|node| !node.is_ready).count()
+    cluster_nodes.iter().filter(|node| !node.is_ready).count()
 }
 
 /// Reports this node's next certificate to expire.
@@ -515,10 +515,10 @@ mod tests {
             ("11:50:00", Some("b is 10 minutes behind")),
         ] {
             let lease = serde_json::json!({"metadata": {"name": "b"}, "spec": {"renewTime": format!("2026-01-01T{time}.000000Z")}});
-            let said = clock_skew_warning(&lease, "2026-01-01T12:00:00Z".parse().unwrap());
-            assert_eq!(said.is_some(), expected.is_some(), "{said:?}");
+            let warning = clock_skew_warning(&lease, "2026-01-01T12:00:00Z".parse().unwrap());
+            assert_eq!(warning.is_some(), expected.is_some(), "{warning:?}");
             assert!(
-                said.unwrap_or_default().contains(expected.unwrap_or_default()),
+                warning.unwrap_or_default().contains(expected.unwrap_or_default()),
                 "{time}"
             );
         }

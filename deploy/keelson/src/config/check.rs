@@ -92,9 +92,9 @@ impl Checker<'_> {
         }
         for (name, value) in fields.iter_mut() {
             let key = child_key(key, name);
-            if let Some(known) = schema["properties"].get(name) {
+            if let Some(property) = schema["properties"].get(name) {
                 if !value.is_null() {
-                    self.check(&key, value, known);
+                    self.check(&key, value, property);
                 } else if key.starts_with("backup") || key == "manifests" {
                     // An unset variable in a template must not turn off backups or their encryption.
                     self.problems
@@ -109,8 +109,8 @@ impl Checker<'_> {
                 }
                 self.check(&key, value, others);
             } else {
-                let known = schema["properties"].as_object().into_iter().flat_map(Map::keys);
-                let advice = suggest(name, &Vec::from_iter(known.map(String::as_str)));
+                let property = schema["properties"].as_object().into_iter().flat_map(Map::keys);
+                let advice = suggest(name, &Vec::from_iter(property.map(String::as_str)));
                 self.problems.push(Problem::new(key, format!("unknown key; {advice}")));
             }
         }
@@ -157,11 +157,11 @@ fn check_value(value: &Value, schema: &Value) -> Result<(), String> {
         .map_or(Ok(()), |format| formats::check(format, text))
 }
 
-fn suggest(typed: &str, known: &[&str]) -> String {
+fn suggest(typed: &str, candidates: &[&str]) -> String {
     let score = |name: &str| strsim::jaro(&typed.to_lowercase(), &name.to_lowercase());
-    match known.iter().max_by(|a, b| score(a).total_cmp(&score(b))) {
+    match candidates.iter().max_by(|a, b| score(a).total_cmp(&score(b))) {
         Some(name) if score(name) > 0.8 => format!("did you mean {name}?"),
-        _ if known.len() > 20 => "see `keelson config schema`".to_owned(),
-        _ => format!("expected one of {}", known.join(", ")),
+        _ if candidates.len() > 20 => "see `keelson config schema`".to_owned(),
+        _ => format!("expected one of {}", candidates.join(", ")),
     }
 }

@@ -54,7 +54,9 @@ impl ConfigFile {
 
     /// Overrides a dotted key with the value of a command-line flag.
     pub fn set(&mut self, flag: &str, key: &str, value: Value) {
-        self.origins.0.retain(|known, _| !known.starts_with(&format!("{key}[")));
+        self.origins
+            .0
+            .retain(|existing, _| !existing.starts_with(&format!("{key}[")));
         self.origins.0.insert(key.to_owned(), (flag.into(), 0));
         // A section of the wrong type is left for the schema to report.
         let slot = key.split('.').try_fold(&mut self.document, |section, name| {
@@ -165,7 +167,7 @@ impl Origins {
     fn report(&self, mut problems: Vec<Problem>) -> Result<()> {
         problems.sort_by_key(|problem| self.find(&problem.key));
         let describe = |Problem { key, message }: &Problem| {
-            let place = match self.find(key) {
+            let location = match self.find(key) {
                 // `keelson apply` sends a generated file, whose lines would mislead.
                 Some((file, _)) if file == Path::new("-") => String::new(),
                 Some((flag, 0)) => format!("{}: ", flag.display()),
@@ -173,8 +175,8 @@ impl Origins {
                 None => String::new(),
             };
             match key.as_str() {
-                "" => format!("{place}{message}"),
-                key => format!("{place}{}: {message}", key.escape_debug()),
+                "" => format!("{location}{message}"),
+                key => format!("{location}{}: {message}", key.escape_debug()),
             }
         };
         match Vec::from_iter(problems.iter().map(describe)).as_slice() {
@@ -261,13 +263,13 @@ fn remove_unset(value: &mut Value, schema: &Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| remove_unset(item, &schema["items"])),
         Value::Object(fields) if !schema.is_null() => fields.retain(|name, value| {
-            let known = schema["properties"].get(name);
-            if known.is_none() || name != "kubelet" {
-                remove_unset(value, known.unwrap_or(&schema["additionalProperties"]));
+            let property = schema["properties"].get(name);
+            if property.is_none() || name != "kubelet" {
+                remove_unset(value, property.unwrap_or(&schema["additionalProperties"]));
             }
             let is_empty = *value == json!([]) || *value == json!({});
             // An empty `acme` enables it with the defaults.
-            !(value.is_null() || (is_empty && known.is_some() && name != "acme"))
+            !(value.is_null() || (is_empty && property.is_some() && name != "acme"))
         }),
         _ => (),
     }

@@ -25,7 +25,7 @@ pub fn list(directory: &Path) -> Result<Vec<PathBuf>> {
         if kind.is_dir() {
             files.extend(list(&path)?);
         // A link to a directory is listed so that it gets reported.
-        } else if ["yaml", "yml", "json"].iter().any(|known| extension == *known) || path.is_dir() {
+        } else if ["yaml", "yml", "json"].iter().any(|accepted| extension == *accepted) || path.is_dir() {
             files.push(path);
         }
     }

@@ -62,7 +62,7 @@ pub async fn move_away(api: &ApiClient, name: &str, target: &str, may_abandon: b
     left.retain(|volume| {
         !tied
             .iter()
-            .any(|known| known["metadata"]["name"] == volume["metadata"]["name"])
+            .any(|other| other["metadata"]["name"] == volume["metadata"]["name"])
     });
     check_abandoned(name, &left, may_abandon, "run this command again")
 }
@@ -144,15 +144,15 @@ fn tied_to<'a>(name: &str, volumes: &'a [Value], nodes: &[Value]) -> Vec<&'a Val
 fn describe(volume: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
     let spec = &volume["spec"];
-    let place = match spec["local"]["path"].as_str() {
+    let location = match spec["local"]["path"].as_str() {
         Some(path) => path.to_owned(),
         None => format!("PersistentVolume {}", text(&volume["metadata"]["name"])),
     };
     if spec["claimRef"]["namespace"].is_null() {
-        return format!("a volume snapshot in {place}");
+        return format!("a volume snapshot in {location}");
     }
     format!(
-        "PersistentVolumeClaim {}/{} ({}) in {place}",
+        "PersistentVolumeClaim {}/{} ({}) in {location}",
         text(&spec["claimRef"]["namespace"]),
         text(&spec["claimRef"]["name"]),
         text(&spec["capacity"]["storage"])

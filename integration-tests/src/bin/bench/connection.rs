@@ -87,13 +87,13 @@ impl ApiConnection {
     /// The body of the response, which must be a success.
     pub async fn succeed(&self, call: BenchRequest) -> Result<Bytes> {
         let what = format!("{} {}", call.method, call.path);
-        let (status, answer) = self.call(call).await.context(what.clone())?;
+        let (status, response) = self.call(call).await.context(what.clone())?;
         ensure!(
             status.is_success(),
             "{what}: {status} {}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
-        Ok(answer)
+        Ok(response)
     }
 
     pub async fn get(&self, path: &str) -> Result<serde_json::Value> {

@@ -53,12 +53,12 @@ impl DaemonProcess {
             }
         }
         let (mut child, address) = (ChildProcess::spawn(&mut command)?, port.address());
-        let begun = Instant::now();
+        let started = Instant::now();
         let metrics = loop {
             if let Some(status) = child.0.try_wait()? {
                 anyhow::bail!("{name} exited: {status}");
             }
-            if begun.elapsed() > BENCHMARK_TIME_LIMIT {
+            if started.elapsed() > BENCHMARK_TIME_LIMIT {
                 anyhow::bail!("{name} is not ready after {BENCHMARK_TIME_LIMIT:?}");
             }
             let ready = async {
@@ -97,19 +97,19 @@ impl DaemonProcess {
     }
 
     pub async fn wait_for(&self, bound: usize) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let now = self.bound().await?;
             if now >= bound {
                 return Ok(());
             }
             ensure!(
-                begun.elapsed() < FILL_TIME_LIMIT,
+                started.elapsed() < FILL_TIME_LIMIT,
                 "{} pods are still unscheduled after {FILL_TIME_LIMIT:?}",
                 bound - now
             );
             // Each poll costs the scheduler CPU time, which is being measured.
-            tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() / 10)).await;
+            tokio::time::sleep(POLL_INTERVAL.max(started.elapsed() / 10)).await;
         }
     }
 }

@@ -96,11 +96,11 @@ async fn fill(cluster: &Cluster) -> Result<()> {
         for number in (worker..POD_COUNT).step_by(32) {
             let body = requests::pod(&format!("bench-{number}"), true);
             let call = BenchRequest::json(Method::POST, "/api/v1/namespaces/default/pods", body);
-            let (status, answer) = connection.call(call).await?;
+            let (status, response) = connection.call(call).await?;
             anyhow::ensure!(
                 status.is_success(),
                 "POST of a pod: {status} {}",
-                String::from_utf8_lossy(&answer)
+                String::from_utf8_lossy(&response)
             );
         }
         Ok(())

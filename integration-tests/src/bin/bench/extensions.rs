@@ -105,7 +105,7 @@ pub async fn create_crd(connection: &ApiConnection, plural: &str, rules: &serde_
         .succeed(BenchRequest::json(Method::POST, path, definition.to_string().into()))
         .await?;
     let list = format!("/apis/bench.keelson.dev/v1/namespaces/bench/{plural}");
-    let begun = Instant::now();
+    let started = Instant::now();
     while !connection
         .call(BenchRequest::get(&list, "application/json"))
         .await?
@@ -113,12 +113,12 @@ pub async fn create_crd(connection: &ApiConnection, plural: &str, rules: &serde_
         .is_success()
     {
         ensure!(
-            begun.elapsed() < BENCHMARK_TIME_LIMIT,
+            started.elapsed() < BENCHMARK_TIME_LIMIT,
             "{plural} is not served after {BENCHMARK_TIME_LIMIT:?}"
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    Ok(begun.elapsed())
+    Ok(started.elapsed())
 }
 
 async fn webhooks(server: &ApiServerProcess, connection: &ApiConnection, certificates: &BenchPki) -> Result<()> {
@@ -138,7 +138,7 @@ async fn webhooks(server: &ApiServerProcess, connection: &ApiConnection, certifi
             ))
             .await?;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     for attempt in 0.. {
         let body = requests::config_map(&format!("probe-{attempt}"));
         connection.succeed(BenchRequest::json(Method::POST, MAPS, body)).await?;
@@ -146,7 +146,7 @@ async fn webhooks(server: &ApiServerProcess, connection: &ApiConnection, certifi
             break;
         }
         ensure!(
-            begun.elapsed() < BENCHMARK_TIME_LIMIT,
+            started.elapsed() < BENCHMARK_TIME_LIMIT,
             "webhooks are not called after {BENCHMARK_TIME_LIMIT:?}"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;

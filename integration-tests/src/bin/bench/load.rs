@@ -92,32 +92,32 @@ pub async fn paced(
 ) -> Result<LoadResult> {
     let next = AtomicUsize::new(0);
     let before = server.cpu()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let worker = async || -> Result<Vec<Duration>> {
         let mut latencies = Vec::with_capacity(plan.total / plan.in_flight + 1);
-        while begun.elapsed() < plan.limit {
+        while started.elapsed() < plan.limit {
             let number = next.fetch_add(1, Ordering::Relaxed);
             if number >= plan.total {
                 break;
             }
-            let due = begun + pace * u32::try_from(number)?;
+            let due = started + pace * u32::try_from(number)?;
             if due > Instant::now() {
                 tokio::time::sleep_until(due.into()).await;
             }
             let call = make(number);
             let sent = Instant::now();
-            let (status, answer) = connection.call(call).await?;
+            let (status, response) = connection.call(call).await?;
             latencies.push(sent.elapsed());
             ensure!(
                 status.is_success(),
                 "request {number}: {status} {}",
-                String::from_utf8_lossy(&answer)
+                String::from_utf8_lossy(&response)
             );
         }
         Ok(latencies)
     };
     let mut latencies = process::all((0..plan.in_flight).map(|_| worker())).await?.concat();
-    let elapsed = begun.elapsed();
+    let elapsed = started.elapsed();
     let cpu = server.cpu()?.saturating_sub(before);
     ensure!(!latencies.is_empty(), "not one request was made in {:?}", plan.limit);
     latencies.sort_unstable();

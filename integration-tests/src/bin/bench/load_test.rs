@@ -171,9 +171,9 @@ fn namespace(deployment: usize) -> String {
 }
 
 async fn until(what: &str, mut is_done: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !is_done().await? {
-        ensure!(begun.elapsed() < TIME_LIMIT, "waited {TIME_LIMIT:?} until {what}");
+        ensure!(started.elapsed() < TIME_LIMIT, "waited {TIME_LIMIT:?} until {what}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
@@ -216,7 +216,7 @@ async fn step(connection: &ApiConnection, phase: Phase, number: usize) -> Result
 async fn measure(fixture: &ServerFixture, controllers: &Controllers, phase: Phase, numbers: Vec<usize>) -> Result<()> {
     let pids = controllers.pids(&fixture.server);
     let cpu = || pids.iter().copied().map(process::cpu).sum::<Result<Duration>>();
-    let (begun, before, done) = (Instant::now(), cpu()?, Cell::new(0));
+    let (started, before, done) = (Instant::now(), cpu()?, Cell::new(0));
     let worker = async |first: usize| {
         for number in numbers.iter().skip(first).step_by(CONCURRENCY) {
             step(&fixture.connection, phase, *number).await?;
@@ -226,7 +226,7 @@ async fn measure(fixture: &ServerFixture, controllers: &Controllers, phase: Phas
                     "{phase:?}: {} of {} Deployments after {:.0?}, {:.0} MB",
                     done.get(),
                     numbers.len(),
-                    begun.elapsed(),
+                    started.elapsed(),
                     resident_megabytes(&pids)?
                 );
             }
@@ -252,7 +252,7 @@ async fn measure(fixture: &ServerFixture, controllers: &Controllers, phase: Phas
             lists.len()
         ),
         values: vec![
-            Measurement::new("pods/s", pods / begun.elapsed().as_secs_f64(), None),
+            Measurement::new("pods/s", pods / started.elapsed().as_secs_f64(), None),
             Measurement::new("p99 single-object call, ms", p99(calls), None),
             Measurement::new("p99 list of all pods, ms", p99(lists), None),
             Measurement::new("p99 pod startup, ms", p99(startups), None),
@@ -274,19 +274,19 @@ async fn probe_pods(
     let (mut calls, mut startups) = (Vec::new(), Vec::new());
     let mut call = async |method, path: &str, body| -> Result<serde_json::Value> {
         let sent = Instant::now();
-        let answer = connection.succeed(BenchRequest::json(method, path, body)).await?;
+        let response = connection.succeed(BenchRequest::json(method, path, body)).await?;
         calls.push(sent.elapsed());
-        Ok(serde_json::from_slice(&answer)?)
+        Ok(serde_json::from_slice(&response)?)
     };
     while is_running() {
         let name = format!("{phase:?}-{}", startups.len()).to_lowercase();
-        let (path, begun) = (format!("{PODS}/{name}"), Instant::now());
+        let (path, started) = (format!("{PODS}/{name}"), Instant::now());
         call(Method::POST, PODS, requests::pod(&name, false)).await?;
         until("a pod runs", async || {
             Ok(call(Method::GET, &path, Bytes::new()).await?["status"]["phase"] == "Running")
         })
         .await?;
-        startups.push(begun.elapsed());
+        startups.push(started.elapsed());
         call(Method::DELETE, &path, Bytes::new()).await?;
     }
     Ok([calls, startups])
@@ -295,13 +295,13 @@ async fn probe_pods(
 async fn probe_lists(connection: &ApiConnection, is_running: &impl Fn() -> bool) -> Result<Vec<Duration>> {
     let mut times = Vec::new();
     while is_running() {
-        let begun = Instant::now();
+        let started = Instant::now();
         let (status, mut body) = connection.stream(BenchRequest::get("/api/v1/pods", PROTOBUF)).await?;
         ensure!(status.is_success(), "list pods: {status}");
         while body.frame().await.transpose()?.is_some() {}
-        times.push(begun.elapsed());
+        times.push(started.elapsed());
         until("the next list", async || {
-            Ok(!is_running() || begun.elapsed() > LIST_INTERVAL)
+            Ok(!is_running() || started.elapsed() > LIST_INTERVAL)
         })
         .await?;
     }

@@ -165,11 +165,11 @@ async fn prepare(connection: &ApiConnection) -> Result<()> {
         ("/api/v1/namespaces", requests::namespace()),
         ("/api/v1/namespaces/bench/serviceaccounts", requests::service_account()),
     ] {
-        let (status, answer) = connection.call(BenchRequest::json(Method::POST, path, body)).await?;
+        let (status, response) = connection.call(BenchRequest::json(Method::POST, path, body)).await?;
         anyhow::ensure!(
             status.is_success(),
             "POST {path}: {status} {}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
     }
     Ok(())

@@ -169,9 +169,9 @@ impl Run {
         self.requests(&format!("Patch a {kind}"), OBJECTS, patch).await?;
         // Each object twice, because a manager's first apply has nothing to prune.
         self.requests(&format!("Apply a {kind}"), OBJECTS, |i| {
-            let (turn, i) = (i / (OBJECTS / 2), i % (OBJECTS / 2));
+            let (round, i) = (i / (OBJECTS / 2), i % (OBJECTS / 2));
             let mut object = named(template, i);
-            object["metadata"]["labels"]["applied"] = turn.to_string().into();
+            object["metadata"]["labels"]["applied"] = round.to_string().into();
             BenchRequest::patch(APPLY, &format!("{path}/o-{i}?fieldManager=applier&force=true"), &object)
         })
         .await

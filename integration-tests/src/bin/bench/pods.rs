@@ -91,14 +91,14 @@ async fn idle(cluster: &Cluster, connection: &ApiConnection) -> Result<()> {
     time_until_ready(connection, (0..more).map(|number| format!("idle-{number}")).collect()).await?;
     tokio::time::sleep(SETTLE_TIME).await;
     let pid = cluster.pid("node-1", "kubelet");
-    let (begun, before) = (Instant::now(), process::cpu(pid)?);
+    let (started, before) = (Instant::now(), process::cpu(pid)?);
     tokio::time::sleep(IDLE_WINDOW).await;
     let used = process::cpu(pid)?.saturating_sub(before).as_secs_f64();
     report::print(&BenchmarkResult {
         name: &format!("kubelet with {IDLE} idle pods"),
         method: format!("CPU of its process over {} s, nothing changes", IDLE_WINDOW.as_secs()),
         values: vec![
-            Measurement::new("% of a core", used / begun.elapsed().as_secs_f64() * 100.0, None),
+            Measurement::new("% of a core", used / started.elapsed().as_secs_f64() * 100.0, None),
             Measurement::new("memory, MB", process::resident(pid)? as f64 / 1e6, None),
         ],
     });
@@ -111,16 +111,16 @@ async fn time_until_ready(connection: &ApiConnection, mut left: BTreeSet<String>
         .stream(BenchRequest::get(&format!("{PODS}?watch=1"), "application/json"))
         .await?;
     ensure!(status.is_success(), "watch of pods: {status}");
-    let begun = Instant::now();
+    let started = Instant::now();
     for name in &left {
         let container = json!({"name": "c", "image": "keelson.dev/pause:1", "imagePullPolicy": "Never"});
         let pod = json!({"metadata": {"name": name}, "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]}});
         let call = BenchRequest::json(Method::POST, PODS, pod.to_string().into());
-        let (status, answer) = connection.call(call).await?;
+        let (status, response) = connection.call(call).await?;
         ensure!(
             status.is_success(),
             "POST of a pod: {status} {}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
     }
     let wait = async {
@@ -136,7 +136,7 @@ async fn time_until_ready(connection: &ApiConnection, mut left: BTreeSet<String>
                 }
             }
         }
-        Ok(begun.elapsed())
+        Ok(started.elapsed())
     };
     tokio::time::timeout(FILL_TIME_LIMIT, wait)
         .await

@@ -43,14 +43,14 @@ async fn create(
 
 /// Waits until a process is idle and returns its resident memory.
 async fn idle_memory(pid: u32) -> Result<f64> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let before = process::cpu(pid)?;
         tokio::time::sleep(Duration::from_secs(3)).await;
         if process::cpu(pid)? - before < Duration::from_millis(150) {
             return Ok(process::resident(pid)? as f64);
         }
-        ensure!(begun.elapsed() < LIMIT, "the process is still busy after {LIMIT:?}");
+        ensure!(started.elapsed() < LIMIT, "the process is still busy after {LIMIT:?}");
     }
 }
 
@@ -111,7 +111,7 @@ pub async fn cluster() -> Result<()> {
     make(SETS, "/api/v1/namespaces/*/services", &|name| {
         json!({"metadata": {"name": name}, "spec": {"clusterIP": "None", "selector": {"app": name}, "ports": [{"port": 80}]}})
     }).await?;
-    let (without, begun) = (idle_memory(manager.pid()).await?, Instant::now());
+    let (without, started) = (idle_memory(manager.pid()).await?, Instant::now());
     let pod: Json = serde_json::from_slice(&requests::pod("", false))?;
     make(SETS, "/apis/apps/v1/namespaces/*/replicasets", &|name| {
         let template = json!({"metadata": {"labels": {"app": name}}, "spec": pod["spec"]});
@@ -122,7 +122,7 @@ pub async fn cluster() -> Result<()> {
     }
     let mut values = vec![Measurement::new(
         "until all have a node, s",
-        begun.elapsed().as_secs_f64(),
+        started.elapsed().as_secs_f64(),
         None,
     )];
     let each = (idle_memory(manager.pid()).await? - without) / (10 * SETS) as f64;
@@ -349,7 +349,7 @@ async fn beside_writes<T>(
     writer: &ApiConnection,
     work: impl Future<Output = Result<T>>,
 ) -> Result<()> {
-    let (begun, before, is_done) = (Instant::now(), process::cpu(server.pid())?, Cell::new(false));
+    let (started, before, is_done) = (Instant::now(), process::cpu(server.pid())?, Cell::new(false));
     let work = async {
         let done = work.await.with_context(|| what.to_owned());
         is_done.set(true);
@@ -378,7 +378,7 @@ async fn beside_writes<T>(
         name: &format!("500,000 objects of 4 kB {what}"),
         method: "ConfigMaps; another client changes one of them every 10 ms".into(),
         values: vec![
-            Measurement::new("time, s", begun.elapsed().as_secs_f64(), None),
+            Measurement::new("time, s", started.elapsed().as_secs_f64(), None),
             Measurement::new(
                 "server CPU, s",
                 (process::cpu(server.pid())? - before).as_secs_f64(),

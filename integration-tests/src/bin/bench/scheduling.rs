@@ -152,7 +152,7 @@ impl SchedulingBenchmark<'_> {
 
     async fn throughput(&self, name: &str, rules: &Json) -> Result<()> {
         let (before, already) = (self.cpu()?, self.scheduler.bound().await?);
-        let begun = Instant::now();
+        let started = Instant::now();
         let prefix: String = name.chars().filter(char::is_ascii_lowercase).collect();
         let load = drive(self.server, self.connection, plan(PODS), |i| {
             BenchRequest::json(Method::POST, PODS_PATH, pod(&format!("{prefix}-{i}"), "100m", rules))
@@ -160,7 +160,7 @@ impl SchedulingBenchmark<'_> {
         .await?;
         let pods = load.requests();
         self.scheduler.wait_for(already + pods).await?;
-        let elapsed = begun.elapsed();
+        let elapsed = started.elapsed();
         let after = self.cpu()?;
         let each = |process: usize| (after[process] - before[process]).as_secs_f64() * 1e3 / pods as f64;
         report::print(&BenchmarkResult {
@@ -188,7 +188,7 @@ impl SchedulingBenchmark<'_> {
         ensure!(status == StatusCode::OK, "watch: {status}");
         let reader = tokio::spawn(binding_times(body));
         let rules = json!({"metadata": {"labels": {"pace": "even"}}});
-        let begun = Instant::now();
+        let started = Instant::now();
         let pace = Duration::from_secs(1) / RATE;
         let sent: Vec<OnceLock<Instant>> = vec![OnceLock::new(); PODS];
         let load = paced(self.server, self.connection, plan(PODS), pace, |i| {
@@ -214,7 +214,7 @@ impl SchedulingBenchmark<'_> {
             name: "pod scheduling latency",
             method: format!(
                 "{PODS} pods at {RATE}/s; from the POST that makes one until a watcher hears of its binding, {:.1} s in all",
-                begun.elapsed().as_secs_f64()
+                started.elapsed().as_secs_f64()
             ),
             values: vec![
                 Measurement::new("p50, ms", at(0.5), None),
@@ -247,13 +247,13 @@ impl SchedulingBenchmark<'_> {
                 json!({"spec": {"nodeSelector": {"pool": "full"}, "priorityClassName": "urgent"}}),
             ),
         ] {
-            let (before, already, begun) = (self.cpu()?, self.scheduler.bound().await?, Instant::now());
+            let (before, already, started) = (self.cpu()?, self.scheduler.bound().await?, Instant::now());
             drive(self.server, self.connection, plan(FULL_NODES), |i| {
                 BenchRequest::json(Method::POST, PODS_PATH, pod(&format!("{name}-{i}"), "1", &rules))
             })
             .await?;
             self.scheduler.wait_for(already + FULL_NODES).await?;
-            let (elapsed, after) = (begun.elapsed(), self.cpu()?);
+            let (elapsed, after) = (started.elapsed(), self.cpu()?);
             if name == "urgent" {
                 let cpu = (after[1] - before[1]).as_secs_f64() * 1e3 / FULL_NODES as f64;
                 report::print(&BenchmarkResult {

@@ -74,10 +74,10 @@ pub struct ApiServerProcess {
 impl ApiServerProcess {
     /// Starts Keelson's server and returns it with the time that it took to become ready.
     pub async fn start(certificates: &BenchPki, client: &ClientCredentials, data: &Path) -> Result<(Self, Duration)> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut server = Self::spawn(Implementation::Keelson, certificates, data)?;
         server.ready(client).await?;
-        Ok((server, begun.elapsed()))
+        Ok((server, started.elapsed()))
     }
 
     fn spawn(implementation: Implementation, certificates: &BenchPki, data: &Path) -> Result<Self> {
@@ -115,7 +115,7 @@ impl ApiServerProcess {
     }
 
     async fn ready(&mut self, client: &ClientCredentials) -> Result<()> {
-        let (begun, address) = (Instant::now(), self.address());
+        let (started, address) = (Instant::now(), self.address());
         let probe = async || {
             ApiConnection::open(address, client)
                 .await?
@@ -126,8 +126,8 @@ impl ApiServerProcess {
             if let Some(status) = self.child.0.try_wait()? {
                 bail!("kube-apiserver exited: {status}; set KEELSON_BENCH_LOGS to see its log");
             }
-            ensure!(begun.elapsed() < TIME_LIMIT, "kube-apiserver is not ready: {error}");
-            tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() / 50)).await;
+            ensure!(started.elapsed() < TIME_LIMIT, "kube-apiserver is not ready: {error}");
+            tokio::time::sleep(POLL_INTERVAL.max(started.elapsed() / 50)).await;
         }
         Ok(())
     }
@@ -140,10 +140,10 @@ impl ApiServerProcess {
             ensure!(signaled.elapsed() < TIME_LIMIT, "kube-apiserver did not exit");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         self.child = ChildProcess::spawn(&mut self.command)?;
         self.ready(client).await?;
-        Ok(begun.elapsed())
+        Ok(started.elapsed())
     }
 
     pub fn implementation(&self) -> Implementation {

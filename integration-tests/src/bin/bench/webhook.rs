@@ -71,10 +71,10 @@ impl AllowAllWebhook {
 async fn allow(request: Request<Incoming>, calls: Arc<AtomicUsize>) -> Result<Response<Full<Bytes>>> {
     let review: Value = serde_json::from_slice(&request.into_body().collect().await?.to_bytes())?;
     calls.fetch_add(1, Ordering::Relaxed);
-    let answer = json!({
+    let reply = json!({
         "apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview",
         "response": {"uid": review["request"]["uid"], "allowed": true},
     });
     let response = Response::builder().header(header::CONTENT_TYPE, "application/json");
-    Ok(response.body(Full::new(answer.to_string().into()))?)
+    Ok(response.body(Full::new(reply.to_string().into()))?)
 }

@@ -85,17 +85,17 @@ fn dns(listener: &TcpListener, management: &str) {
         }
         let mut body = vec![0; length];
         reader.read_exact(&mut body).expect("a body");
-        let asked: Value = serde_json::from_slice(&body).expect("JSON");
+        let request: Value = serde_json::from_slice(&body).expect("JSON");
         let call = if first.starts_with("POST /present ") {
             "set-txt"
         } else {
             "clear-txt"
         };
-        let record = json!({"host": asked["fqdn"], "value": asked["value"]}).to_string();
+        let record = json!({"host": request["fqdn"], "value": request["value"]}).to_string();
         let url = format!("http://{management}/{call}");
         run(Command::new("curl").args(["-sSf", "-d", &record, &url]));
-        let answer = "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
-        (&stream).write_all(answer.as_bytes()).expect("answer");
+        let response = "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+        (&stream).write_all(response.as_bytes()).expect("answer");
     }
 }
 

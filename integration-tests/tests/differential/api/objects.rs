@@ -163,8 +163,8 @@ impl Case {
         let rng = &mut StdRng::seed_from_u64(seed);
         let (resource, sample) = pick(rng, kinds).clone();
         let schema = schemas.of(&resource.api_version, &resource.kind);
-        let mut edits = |object: &mut Value, most: usize| -> Vec<Edit> {
-            let count = rng.random_range(0..=most);
+        let mut edits = |object: &mut Value, max_edits: usize| -> Vec<Edit> {
+            let count = rng.random_range(0..=max_edits);
             let edits = (0..count).filter_map(|_| {
                 let edit = schemas.edit(rng, schema, object);
                 let mut alone = json!({});

@@ -126,13 +126,13 @@ pub struct Cache {
 /// The scenario that an object belongs to.
 pub fn scenario_of(object: &Value) -> &str {
     let metadata = &object["metadata"];
-    let places = [
+    let candidates = [
         &metadata["namespace"],
         &metadata["labels"]["pool"],
         &object["spec"]["claimRef"]["namespace"],
         &metadata["name"],
     ];
-    places.into_iter().find_map(Value::as_str).unwrap_or_default()
+    candidates.into_iter().find_map(Value::as_str).unwrap_or_default()
 }
 
 impl Cache {

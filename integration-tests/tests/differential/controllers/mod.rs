@@ -66,9 +66,9 @@ fn run_scenarios(nodes: &[(&str, &str, Value)], scenarios: Vec<Scenario>) {
                     let Some(scenario) = waiting.lock().pop_front() else {
                         break;
                     };
-                    let begun = std::time::Instant::now();
+                    let started = std::time::Instant::now();
                     let differences = scenario.run(clusters.each_ref(), &rules);
-                    eprintln!("{}: {:?}\n{}", scenario.name, begun.elapsed(), differences.join("\n"));
+                    eprintln!("{}: {:?}\n{}", scenario.name, started.elapsed(), differences.join("\n"));
                     if !differences.is_empty() {
                         let steps = scenario.steps.iter().enumerate();
                         steps.for_each(|(number, step)| eprintln!("  step {number}: {step:?}"));

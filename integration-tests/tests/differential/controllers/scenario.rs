@@ -122,12 +122,12 @@ impl Scenario {
     /// Waits until nothing changes any more and, given rules, until the clusters match.
     fn settle(&self, clusters: [&Cluster; 2], rules: Option<&Rules<ScenarioName>>) -> Vec<Difference> {
         let context = ScenarioName(self.name.clone());
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             std::thread::sleep(Duration::from_millis(200));
             let quiet = clusters.map(|cluster| cluster.quiet(&self.name));
-            let quiet = quiet.into_iter().min().unwrap_or_default().min(begun.elapsed());
-            if quiet < QUIET_PERIOD && begun.elapsed() < STEP_TIMEOUT {
+            let quiet = quiet.into_iter().min().unwrap_or_default().min(started.elapsed());
+            if quiet < QUIET_PERIOD && started.elapsed() < STEP_TIMEOUT {
                 continue;
             }
             let Some(rules) = rules else { return Vec::new() };
@@ -140,7 +140,7 @@ impl Scenario {
             let [ours, theirs] = snapshot;
             let differences = compare([&ours, &theirs]);
             let is_match = differences.iter().all(|difference| rules.covers(&context, difference));
-            if is_match || quiet > CONVERGENCE_TIMEOUT || begun.elapsed() > STEP_TIMEOUT {
+            if is_match || quiet > CONVERGENCE_TIMEOUT || started.elapsed() > STEP_TIMEOUT {
                 return rules.filter(&context, differences);
             }
             std::thread::sleep(Duration::from_secs(1));
@@ -236,11 +236,11 @@ impl Scenario {
     }
 
     fn wait(&self, check: impl Fn() -> Result<(), String>) -> Option<String> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             match check() {
                 Ok(()) => return None,
-                Err(reason) if begun.elapsed() > STEP_TIMEOUT => return Some(reason),
+                Err(reason) if started.elapsed() > STEP_TIMEOUT => return Some(reason),
                 Err(_) => std::thread::sleep(Duration::from_millis(100)),
             }
         }

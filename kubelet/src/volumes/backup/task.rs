@@ -279,13 +279,13 @@ impl VolumeTask {
     }
 
     async fn restore_if_due(&mut self, volume: &PersistentVolume, request: RestoreRequest) {
-        let known = self.restore_status.as_ref().filter(|status| status.id == request.id);
-        match known {
+        let current = self.restore_status.as_ref().filter(|status| status.id == request.id);
+        match current {
             Some(status) if status.is_complete || self.next_restore_attempt > Instant::now() => return,
             Some(_) => (),
             None => self.restore_backoff.reset(),
         }
-        let previous_error = known.and_then(|status| status.error.clone());
+        let previous_error = current.and_then(|status| status.error.clone());
         self.restore_status = Some(RestoreStatus {
             id: request.id.clone(),
             error: previous_error.clone(),

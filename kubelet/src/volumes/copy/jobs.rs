@@ -171,7 +171,7 @@ impl Copier {
         cancel: CancellationToken,
     ) {
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
-        let trouble = FailureLog::new(
+        let failures = FailureLog::new(
             "copy a volume",
             "fix the cause, or delete the VolumeSnapshot or the new PVC",
         );
@@ -189,7 +189,7 @@ impl Copier {
             let reported = api.patch("", volume.name(), "status", &patch).await;
             match copied.and(reported.map_err(Into::into)) {
                 Ok(_) => return tracing::info!(volume = volume.name(), "copied a volume"),
-                Err(error) => trouble.failed(&format!("{}: {error}", volume.name())),
+                Err(error) => failures.failed(&format!("{}: {error}", volume.name())),
             }
             cancel
                 .run_until_cancelled(tokio::time::sleep(backoff.next_delay()))

@@ -46,7 +46,9 @@ impl NodeVolumes {
             if is_fenced || holds_pods(volume.annotations()) {
                 return Err(VolumeError::Moving(volume.name().to_owned()));
             }
-            self.given.lock().insert((pod.uid().to_owned(), own.path.clone()));
+            self.in_use_by_pod
+                .lock()
+                .insert((pod.uid().to_owned(), own.path.clone()));
         }
         access(&own.path, |path| site::unseal(path).map_err(io_error("unseal", path))).await
     }

@@ -30,7 +30,7 @@ const CAUSES: [(&str, &str, &str, &str); 8] = [
         "Check the nodes' topology labels, or relax the constraint.",
     ),
     (
-        "olume",
+        "volume",
         "its volumes are not available on any node",
         "volumes",
         "Check its claims, and the nodes that their volumes are tied to.",
@@ -132,25 +132,31 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
                 .edit("resources"),
         );
     }
-    Some(match CAUSES.iter().find(|(phrase, ..)| message.contains(phrase)) {
-        Some((_, why, field @ "nodeSelector", remedy)) => problem(why)
-            .detail(format!("{message} Node selector: {}.", listed_pairs(&spec[field])))
-            .remedy(remedy)
-            .edit(field),
-        Some((_, why, field, remedy)) => problem(why).remedy(remedy).edit(field),
-        None if message.contains("were unschedulable") => {
-            let problem = problem("the nodes are cordoned").remedy("Uncordon a node.");
-            match snapshot.all("Node").find(|node| node["spec"]["unschedulable"] == true) {
-                Some(node) => problem.fix_other(FixAction::Uncordon, ObjectRef::of(node)),
-                None => problem,
+    let lowercase = message.to_lowercase();
+    Some(
+        match CAUSES
+            .iter()
+            .find(|(phrase, ..)| lowercase.contains(&phrase.to_lowercase()))
+        {
+            Some((_, why, field @ "nodeSelector", remedy)) => problem(why)
+                .detail(format!("{message} Node selector: {}.", listed_pairs(&spec[field])))
+                .remedy(remedy)
+                .edit(field),
+            Some((_, why, field, remedy)) => problem(why).remedy(remedy).edit(field),
+            None if message.contains("were unschedulable") => {
+                let problem = problem("the nodes are cordoned").remedy("Uncordon a node.");
+                match snapshot.all("Node").find(|node| node["spec"]["unschedulable"] == true) {
+                    Some(node) => problem.fix_other(FixAction::Uncordon, ObjectRef::of(node)),
+                    None => problem,
+                }
             }
-        }
-        None => problem("no node accepts it").remedy(details).edit("spec"),
-    })
+            None => problem("no node accepts it").remedy(details).edit("spec"),
+        },
+    )
 }
 
 fn cordoned_volume_node<'a>(snapshot: &'a Snapshot, pod: &Value, message: &str) -> Option<&'a str> {
-    if !message.contains("were unschedulable") || !message.contains("olume") {
+    if !message.contains("were unschedulable") || !message.to_lowercase().contains("volume") {
         return None;
     }
     let volumes = pod["spec"]["volumes"].items().iter();

@@ -57,10 +57,10 @@ pub(crate) fn node_of_volume(volume: &Value) -> Option<&str> {
         .items()
         .iter()
         .chain(term["matchFields"].items());
-    let place = expressions.find(|expression| {
+    let location = expressions.find(|expression| {
         matches!(expression["key"].text(), "kubernetes.io/hostname" | "metadata.name") && expression["operator"] == "In"
     })?;
-    let [node] = place["values"].items() else {
+    let [node] = location["values"].items() else {
         return None;
     };
     node.as_str()
@@ -89,7 +89,7 @@ pub(super) fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem
         .items()
         .iter()
         .chain(term["matchFields"].items());
-    let place = listed(
+    let location = listed(
         expressions
             .flat_map(|expression| expression["values"].items())
             .map(Json::text),
@@ -98,7 +98,7 @@ pub(super) fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem
         Problem::critical(
             ObjectRef::of(claim),
             "VolumeNodeMissing",
-            format!("has its data on {place}, which is not in the cluster"),
+            format!("has its data on {location}, which is not in the cluster"),
         )
         .detail(format!(
             "No node matches the node affinity of PersistentVolume {}.",

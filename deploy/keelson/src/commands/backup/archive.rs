@@ -51,7 +51,7 @@ pub struct ControlPlanePeer {
 /// A summary of a verified backup.
 #[derive(Debug, PartialEq, Eq)]
 pub struct BackupContents {
-    pub note: BackupManifest,
+    pub manifest: BackupManifest,
     /// The number of host files.
     pub files: u64,
     /// A summary of the store snapshot.
@@ -240,7 +240,7 @@ fn parse(mut input: impl Read, mut each: impl FnMut(BackupEntry) -> Result<()>) 
     // The checksum follows the end of the tar stream.
     io::copy(&mut input, &mut io::sink())?;
     Ok(BackupContents {
-        note: note.context("the archive is empty")?,
+        manifest: note.context("the archive is empty")?,
         files,
         store: store.finish()?,
     })

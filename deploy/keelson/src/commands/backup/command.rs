@@ -161,7 +161,7 @@ pub(super) fn taken_at(contents: &BackupContents) -> String {
 }
 
 fn describe(contents: &BackupContents) -> Vec<String> {
-    let machine = match &contents.note.machine {
+    let machine = match &contents.manifest.machine {
         Some(name) => format!("keys and configuration of {name}, {} files", contents.files),
         None => "none (API objects only)".to_owned(),
     };

@@ -151,17 +151,17 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
         arguments.replace,
         &taken_at(&contents),
     )?;
-    let register = match (&files, NodeList::load(&root.join(CLUSTER_DIR))?) {
+    let node_list = match (&files, NodeList::load(&root.join(CLUSTER_DIR))?) {
         (RestoreMode::Complete, present) if !present.is_empty() => present,
         _ => NodeList::from_backup(
             content(CLUSTER_DIR, "machines.json").context("the backup contains no node list")?,
             content(CONFIG_DIR, "pki/kubelet.kubeconfig").unwrap_or_default(),
         )?,
     };
-    let first = register.local_node().context("the node list is empty")?;
+    let first = node_list.local_node().context("the node list is empty")?;
     let address = arguments.address.unwrap_or(first.address);
     check_address(address, files == RestoreMode::Complete && address == first.address)?;
-    let others = other_control_planes(&register, &contents);
+    let others = other_control_planes(&node_list, &contents);
     ensure_peers_stopped(&others, &kept)?;
 
     let store = root.join(STORE_DIR);
@@ -227,7 +227,7 @@ fn finish(contents: &BackupContents, mode: &RestoreMode) -> Result<()> {
   drop-ins from `systemctl edit`, such as the backup schedule
   /etc/keelson/release-key.asc, without which upgrades check no signatures",
         );
-        for other in &contents.note.others {
+        for other in &contents.manifest.others {
             output::line(format_args!(
                 "  {} of {}, if that node is lost too",
                 manifests::FOLDER,
@@ -243,9 +243,9 @@ fn finish(contents: &BackupContents, mode: &RestoreMode) -> Result<()> {
 }
 
 /// The name and address of each other control plane node, from the node list and from the backup's manifest.
-fn other_control_planes(register: &NodeList, contents: &BackupContents) -> Vec<(String, String)> {
-    let mut others = register.other_servers();
-    for server in &contents.note.others {
+fn other_control_planes(node_list: &NodeList, contents: &BackupContents) -> Vec<(String, String)> {
+    let mut others = node_list.other_servers();
+    for server in &contents.manifest.others {
         match others.iter_mut().find(|(_, address)| *address == server.address) {
             Some((name, _)) => name.clone_from(&server.name),
             None => others.push((server.name.clone(), server.address.clone())),
@@ -284,8 +284,8 @@ fn ensure_peers_stopped(others: &[(String, String)], kept: &BTreeMap<PathBuf, Ba
     )?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for (other, server) in others {
-        let answer = runtime.block_on(servers.query(server));
-        if answer.is_ok_and(|reply| !reply.voters.is_empty()) {
+        let response = runtime.block_on(servers.query(server));
+        if response.is_ok_and(|reply| !reply.voters.is_empty()) {
             bail!(
                 "{other} is still serving the cluster and would keep running alongside the restored one; first run `systemctl stop kube-apiserver` and `rm -r /var/lib/kube-apiserver` on that node"
             );
@@ -403,7 +403,7 @@ mod tests {
             has_data,
         };
         let (ours, other) = (Some(&b"ours"[..]), Some(&b"other"[..]));
-        for (machine, backup, unasked, asked) in [
+        for (machine, backup, unasked, with_replace) in [
             (
                 present(None, false, false),
                 ours,
@@ -430,7 +430,7 @@ mod tests {
             ),
             (present(ours, true, true), None, None, Some(RestoreMode::Complete)),
         ] {
-            for (replace, expected) in [(false, unasked), (true, asked)] {
+            for (replace, expected) in [(false, unasked), (true, with_replace)] {
                 let decided = choose_mode(&machine, backup, replace, "monday").ok();
                 assert_eq!(decided, expected, "{machine:?}, {backup:?}, --replace: {replace}");
             }

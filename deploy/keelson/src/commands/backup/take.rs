@@ -91,8 +91,8 @@ pub(super) fn take_backup(job: BackupJob) -> Result<String> {
     };
     let folder = path.parent().context("--output must name a file")?;
     if job.output.is_none() {
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        made.with_context(|| format!("cannot create {}", folder.display()))?;
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        created.with_context(|| format!("cannot create {}", folder.display()))?;
     }
     let _only_one = lock(folder)?;
     let unfinished = folder.join(PARTIAL_FILE);
@@ -162,8 +162,8 @@ fn write(path: &Path, passphrase: Option<&Passphrase>, kubeconfig: Option<&Path>
     let machine = match kubeconfig {
         Some(_) => None,
         None => {
-            let (register, name) = load_local_control_plane()?;
-            Some((name, other_control_planes(&register)))
+            let (node_list, name) = load_local_control_plane()?;
+            Some((name, other_control_planes(&node_list)))
         }
     };
     let describe = || format!("cannot write {}", path.display());
@@ -193,22 +193,22 @@ fn write(path: &Path, passphrase: Option<&Passphrase>, kubeconfig: Option<&Path>
 
 /// This control plane node's node list and its own name.
 pub(super) fn load_local_control_plane() -> Result<(NodeList, String)> {
-    let register = NodeList::load(&Path::new("/").join(files::CLUSTER_DIR))?;
-    let first = register.local_node().context(
+    let node_list = NodeList::load(&Path::new("/").join(files::CLUSTER_DIR))?;
+    let first = node_list.local_node().context(
         "this host is not a control plane node; run the backup on one, or use --kubeconfig to back up only the API objects",
     )?;
-    Ok((register, first.name))
+    Ok((node_list, first.name))
 }
 
 /// The other control plane nodes, according to the cluster. The local node list may lack those that joined through
 /// another node.
-fn other_control_planes(register: &NodeList) -> Vec<ControlPlanePeer> {
-    let asked = block_on(async { nodes::list(&register.api()?).await });
-    let Ok(Ok(neighbours)) = asked else {
+fn other_control_planes(node_list: &NodeList) -> Vec<ControlPlanePeer> {
+    let listed = block_on(async { nodes::list(&node_list.api()?).await });
+    let Ok(Ok(cluster_nodes)) = listed else {
         return Vec::new();
     };
-    let own = register.local_node().map(|machine| machine.name);
-    let others = neighbours
+    let own = node_list.local_node().map(|machine| machine.name);
+    let others = cluster_nodes
         .into_iter()
         .filter(|machine| machine.control_plane && Some(&machine.name) != own.as_ref());
     others
@@ -223,8 +223,8 @@ fn other_control_planes(register: &NodeList) -> Vec<ControlPlanePeer> {
 async fn stream_snapshot(kubeconfig: &Path, mut each: impl FnMut(&pb::Part) -> Result<()>) -> Result<()> {
     let config = Config::from_kubeconfig(kubeconfig)?.user_agent("keelson");
     let mut service = BackupClient::new(Client::new(config)?.channel());
-    let answer = service.take(pb::TakeRequest {}).await;
-    let mut parts = answer.map_err(client::Error::from)?.into_inner();
+    let response = service.take(pb::TakeRequest {}).await;
+    let mut parts = response.map_err(client::Error::from)?.into_inner();
     while let Some(part) = parts.message().await.map_err(client::Error::from)? {
         each(&part)?;
     }

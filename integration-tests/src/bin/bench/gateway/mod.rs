@@ -222,23 +222,23 @@ async fn many_routes(proxy: &ProxyProcess, connection: &ApiConnection, certifica
     objects::fill(connection, certificates, ROUTES, CERTIFICATES).await?;
     let mut user = Http1Client::connect(proxy.address(ClientProtocol::Http), ClientProtocol::Http).await?;
     let host = objects::host(ROUTES - 1);
-    let arrives = async |user: &mut Http1Client, path: &str, begun: Instant| -> Result<Duration> {
+    let arrives = async |user: &mut Http1Client, path: &str, started: Instant| -> Result<Duration> {
         // At first the route matches every path, so a successful response alone does not show that it changed.
         while !user.get(&host, path).await? || path == "/0" && user.get(&host, "/").await? {
             ensure!(
-                begun.elapsed() < crate::BENCHMARK_TIME_LIMIT,
+                started.elapsed() < crate::BENCHMARK_TIME_LIMIT,
                 "the route to {path} did not take effect"
             );
         }
-        Ok(begun.elapsed())
+        Ok(started.elapsed())
     };
     arrives(&mut user, "/", Instant::now()).await?;
     let (mut times, mut before) = (Vec::new(), proxy.cpu()?);
     for number in 0..=CHANGES {
-        let (path, begun) = (format!("/{number}"), Instant::now());
+        let (path, started) = (format!("/{number}"), Instant::now());
         let (status, _) = connection.call(objects::change_route_path(ROUTES - 1, &path)).await?;
         ensure!(status.is_success(), "PATCH of a route: {status}");
-        times.push(arrives(&mut user, &path, begun).await?);
+        times.push(arrives(&mut user, &path, started).await?);
         if number == 0 {
             // The first change may have waited for the last of the routes.
             times.clear();
@@ -264,19 +264,19 @@ async fn many_routes(proxy: &ProxyProcess, connection: &ApiConnection, certifica
 }
 
 async fn create(connection: &ApiConnection, path: &str, body: serde_json::Value) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let call = BenchRequest::json(http::Method::POST, path, body.to_string().into());
-        let (status, answer) = connection.call(call).await?;
+        let (status, response) = connection.call(call).await?;
         // Custom resources are served a moment after the server is ready.
-        if status == http::StatusCode::NOT_FOUND && begun.elapsed() < crate::BENCHMARK_TIME_LIMIT {
+        if status == http::StatusCode::NOT_FOUND && started.elapsed() < crate::BENCHMARK_TIME_LIMIT {
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         }
         ensure!(
             status.is_success(),
             "POST {path}: {status} {}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
         return Ok(());
     }

@@ -27,9 +27,9 @@ pub struct ProxyProcess {
 
 /// Finds another proxy's binary in `$KEELSON_BENCH_RIVALS/bin` or on the PATH.
 pub fn find(name: &str) -> Option<PathBuf> {
-    let given = std::env::var_os("KEELSON_BENCH_RIVALS").map(|directory| Path::new(&directory).join("bin"));
+    let configured = std::env::var_os("KEELSON_BENCH_RIVALS").map(|directory| Path::new(&directory).join("bin"));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = given.into_iter().chain(std::env::split_paths(&path));
+    let directories = configured.into_iter().chain(std::env::split_paths(&path));
     directories
         .map(|directory| directory.join(name))
         .find(|file| file.is_file())
@@ -148,7 +148,7 @@ impl ProxyProcess {
 
     /// Waits until it proxies to the backend.
     pub async fn ready(&mut self) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         for speaks in [ClientProtocol::Http, ClientProtocol::Https] {
             loop {
                 if let Ok(mut user) = Http1Client::connect(self.address(speaks), speaks).await
@@ -160,7 +160,7 @@ impl ProxyProcess {
                     bail!("the proxy exited: {status}");
                 }
                 ensure!(
-                    begun.elapsed() < BENCHMARK_TIME_LIMIT,
+                    started.elapsed() < BENCHMARK_TIME_LIMIT,
                     "the proxy does not serve the backend after {BENCHMARK_TIME_LIMIT:?}"
                 );
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -195,8 +195,8 @@ impl Drop for ProxyProcess {
         if let Ok(pid) = self.child.id().try_into() {
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
-        let begun = Instant::now();
-        while matches!(self.child.try_wait(), Ok(None)) && begun.elapsed() < Duration::from_secs(2) {
+        let started = Instant::now();
+        while matches!(self.child.try_wait(), Ok(None)) && started.elapsed() < Duration::from_secs(2) {
             std::thread::sleep(POLL_INTERVAL);
         }
         let _ = self.child.kill();

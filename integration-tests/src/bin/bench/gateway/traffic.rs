@@ -38,22 +38,22 @@ pub enum ClientProtocol {
 /// Responds to every request with the same page until the process exits.
 pub async fn serve(address: SocketAddr) -> Result<()> {
     let listener = TcpListener::bind(address).await.context("listen as the service")?;
-    let mut answer =
+    let mut response =
         format!("HTTP/1.1 200 OK\r\ncontent-type: text/html\r\ncontent-length: {PAGE_BYTES}\r\n\r\n").into_bytes();
-    answer.resize(answer.len() + PAGE_BYTES - END.len(), b' ');
-    answer.extend(END);
-    let answer: Arc<[u8]> = answer.into();
+    response.resize(response.len() + PAGE_BYTES - END.len(), b' ');
+    response.extend(END);
+    let response: Arc<[u8]> = response.into();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let answer = answer.clone();
+            let response = response.clone();
             // The task ends when its connection closes.
-            tokio::spawn(async move { answer_all(stream, &answer).await });
+            tokio::spawn(async move { answer_all(stream, &response).await });
         }
     });
     Ok(())
 }
 
-async fn answer_all(mut stream: TcpStream, answer: &[u8]) -> std::io::Result<()> {
+async fn answer_all(mut stream: TcpStream, response: &[u8]) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let mut request = [0; 4096];
     let mut length = 0;
@@ -72,7 +72,7 @@ async fn answer_all(mut stream: TcpStream, answer: &[u8]) -> std::io::Result<()>
                     stream.write_all(&chunk).await?;
                 }
             } else {
-                stream.write_all(answer).await?;
+                stream.write_all(response).await?;
             }
             length = 0;
         }
@@ -129,23 +129,23 @@ impl Http1Client {
         self.0.write_all(request.as_bytes()).await?;
         // TLS may buffer a part.
         self.0.flush().await?;
-        let mut answer = [0; 4096];
+        let mut response = [0; 4096];
         let mut length = 0;
         loop {
-            let more = self.0.read(&mut answer[length..]).await?;
+            let more = self.0.read(&mut response[length..]).await?;
             ensure!(
                 more > 0,
                 "the connection ended: {}",
-                String::from_utf8_lossy(&answer[..length])
+                String::from_utf8_lossy(&response[..length])
             );
             length += more;
-            if answer[..length].ends_with(END) {
-                return Ok(answer.starts_with(b"HTTP/1.1 200"));
+            if response[..length].ends_with(END) {
+                return Ok(response.starts_with(b"HTTP/1.1 200"));
             }
             // The proxy's one-line error response.
-            if !answer.starts_with(b"HTTP/1.1 200")
-                && answer[..length].ends_with(b"\n")
-                && !answer[..length].ends_with(b"\r\n")
+            if !response.starts_with(b"HTTP/1.1 200")
+                && response[..length].ends_with(b"\n")
+                && !response[..length].ends_with(b"\r\n")
             {
                 return Ok(false);
             }
@@ -167,15 +167,15 @@ pub struct TrafficPlan {
 pub async fn send_requests(address: SocketAddr, load: TrafficPlan) -> Result<Vec<Duration>> {
     let next = AtomicUsize::new(0);
     // Handshakes are finished by then, so they do not count toward the first latencies.
-    let begun = Instant::now()
+    let started = Instant::now()
         + if load.pace.is_zero() {
             Duration::ZERO
         } else {
             START_DELAY
         };
-    let turn = async || -> Option<Instant> {
+    let next_request = async || -> Option<Instant> {
         let number = next.fetch_add(1, Ordering::Relaxed);
-        let due = begun + load.pace * u32::try_from(number).ok()?;
+        let due = started + load.pace * u32::try_from(number).ok()?;
         if due > Instant::now() {
             tokio::time::sleep_until(due.into()).await;
         }
@@ -184,7 +184,7 @@ pub async fn send_requests(address: SocketAddr, load: TrafficPlan) -> Result<Vec
     let one = async || -> Result<Vec<Duration>> {
         let mut times = Vec::new();
         let mut user = Http1Client::connect(address, load.speaks).await?;
-        while let Some(due) = turn().await {
+        while let Some(due) = next_request().await {
             ensure!(user.get(HOST, "/").await?, "expected a page");
             times.push(due.elapsed());
         }
@@ -196,12 +196,12 @@ pub async fn send_requests(address: SocketAddr, load: TrafficPlan) -> Result<Vec
         tokio::spawn(connection);
         let one = async || -> Result<Vec<Duration>> {
             let (mut requests, mut times) = (requests.clone(), Vec::new());
-            while let Some(due) = turn().await {
+            while let Some(due) = next_request().await {
                 let request = Request::get(format!("https://{HOST}/")).header("user-agent", "bench/1");
-                let answer = requests.send_request(request.body(Empty::<Bytes>::new())?).await?;
-                ensure!(answer.status().is_success(), "expected a page: {}", answer.status());
+                let response = requests.send_request(request.body(Empty::<Bytes>::new())?).await?;
+                ensure!(response.status().is_success(), "expected a page: {}", response.status());
                 ensure!(
-                    answer.into_body().collect().await?.to_bytes().len() == PAGE_BYTES,
+                    response.into_body().collect().await?.to_bytes().len() == PAGE_BYTES,
                     "half a page"
                 );
                 times.push(due.elapsed());

@@ -51,7 +51,7 @@ fn backup_round_trips() {
         });
         let contents = contents.expect("read");
         assert_eq!((contents.files, contents.store.object_count()), (1, 2));
-        assert_eq!(contents.note.machine.as_deref(), Some("one"));
+        assert_eq!(contents.manifest.machine.as_deref(), Some("one"));
         assert_eq!((files, parts), (vec![config_file()], snapshot(&KEYS)));
     }
 }

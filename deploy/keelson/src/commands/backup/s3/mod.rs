@@ -32,8 +32,8 @@ pub(super) struct S3Arguments {
 
 impl S3Arguments {
     pub(super) fn open(&self) -> Result<Option<S3Folder>> {
-        let given = self.s3.clone().zip(self.s3_config.as_deref());
-        given.map(|(url, config)| S3Folder::open(url, config)).transpose()
+        let settings = self.s3.clone().zip(self.s3_config.as_deref());
+        settings.map(|(url, config)| S3Folder::open(url, config)).transpose()
     }
 }
 

@@ -76,8 +76,8 @@ impl Placement {
             return self.location_on(node, class);
         }
         let lost = current.unwrap_or_default();
-        let known = self.successors.borrow().get(lost).cloned();
-        let node = known
+        let successor = self.successors.borrow().get(lost).cloned();
+        let node = successor
             .or_else(|| self.emptiest(class))
             .context("no node is Ready, untainted and able to restore volumes; add one, or name one with --to")?;
         *self.volume_counts.borrow_mut().entry(node.clone()).or_default() += 1;
