@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use integration_tests::{Cluster, eventually, poll};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const CONFIG: &str = "apiVersion: config.keelson.dev/v1
 kind: ClusterConfiguration
@@ -256,11 +256,41 @@ fn restore_in_place(fixture: &Fixture, original: &str) {
     assert!(blocks.trim().parse::<u64>().expect("a number") < 100, "{blocks}");
     eventually("the old data is gone", || !work_directory.exists());
 
-    eprintln!("--- a cluster from an old backup repeats the request");
+    eprintln!("--- a cluster from an old backup repeats a completed request, and then a cancelled one");
     fixture.in_pod("echo newer > /data/newer");
-    fixture.kubectl(&format!("annotate pv {name} keelson.dev/restore-status-"));
-    fixture.restart_kubelet("node-1");
-    fixture.kubectl("delete pod app-0");
+    let annotations = || fixture.volume_of(DATA)["metadata"]["annotations"].take();
+    eventually("the request is removed", || {
+        annotations()["keelson.dev/restore"].is_null()
+    });
+    let status: Value =
+        serde_json::from_str(annotations()["keelson.dev/restore-status"].as_str().expect("a status")).expect("JSON");
+    let repeat = |id: &Value| {
+        let request = json!({
+            "id": id,
+            "repository": fixture.repository_of(DATA),
+            "snapshot": ids[0],
+            "takenAt": "2020-01-01T00:00:00Z",
+            "bytes": 1,
+            "existingData": {"deleteIfUnchangedSince": "2020-01-01T00:00:00Z"},
+        });
+        fixture.cluster.kill("node-1", "kubelet");
+        fixture.kubectl(&format!(
+            "annotate pv {name} keelson.dev/restore-status- 'keelson.dev/restore={request}'"
+        ));
+        fixture.cluster.keelson(&["up"]);
+        fixture.kubectl("delete pod app-0");
+    };
+    repeat(&status["id"]);
+    fixture.wait_for_pod("node-1");
+    eventually("the request is removed", || {
+        annotations()["keelson.dev/restore"].is_null()
+    });
+    repeat(&json!("0123456789abcdef"));
+    eventually("the restore is refused", || {
+        annotations().to_string().contains("must be confirmed again")
+    });
+    assert!(fixture.volume("list").contains("restore failing"));
+    fixture.volume(&format!("restore {DATA} --cancel"));
     fixture.wait_for_pod("node-1");
     assert_eq!(fixture.in_pod("cat /data/newer; rm /data/newer"), "newer\n");
 }

@@ -17,7 +17,7 @@ use super::{backup, copy, loop_devices, quota};
 use crate::walk;
 
 /// The annotation that marks these volumes.
-const PROVISIONER_ANNOTATION: (&str, &str) = ("pv.kubernetes.io/provisioned-by", "keelson.dev/node-folder");
+const PROVISIONER_ANNOTATION: (&str, &str) = (local_volumes::PROVISIONED_BY, local_volumes::PROVISIONER);
 /// The Node annotation with the directory of its volumes.
 const VOLUMES_DIR_ANNOTATION: &str = "keelson.dev/volumes";
 /// Device sizes are rounded up to this.

@@ -12,6 +12,7 @@ use client::{Cache, Client, DeleteParams, Informer, ListParams};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
+use local_volumes::NODE_LABEL;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -22,7 +23,6 @@ use super::moves::VolumeMover;
 use super::provisioned::{ProvisionedVolume, leftover_data, should_reclaim};
 use crate::isolation::{Unfinished, on_own_thread};
 
-const NODE_LABEL: &str = "keelson.dev/node";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Volumes are handled one at a time, but an operation that takes longer continues in the background.

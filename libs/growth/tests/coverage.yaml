@@ -135,6 +135,7 @@ annotations:
   - keelson.dev/problem
   - keelson.dev/provisions-nfs
   - keelson.dev/restore
+  - keelson.dev/restore-origin
   - keelson.dev/restore-status
   - keelson.dev/restores-volumes
   - keelson.dev/service-proxy

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
 
-/// Written by `keelson volume restore`.
+/// Written by `keelson volume restore`, and removed by kube-controller-manager when it is complete.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreRequest {
@@ -20,7 +20,26 @@ pub struct RestoreRequest {
     pub taken_at: Timestamp,
     /// The size of the snapshot's files.
     pub bytes: u64,
+    #[serde(default)]
+    pub existing_data: ExistingData,
 }
+
+/// What the operator has agreed to for data that the kubelet finds at the volume's path. A request can be carried out
+/// long after that, or again in a cluster that was restored from its own backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ExistingData {
+    /// There should be none, so the restore fails.
+    #[default]
+    Unexpected,
+    /// It is kept under another name.
+    SetAside,
+    /// It is deleted, unless it has changed after this time.
+    DeleteIfUnchangedSince(Timestamp),
+}
+
+/// While a restore to another node is unfinished: where the volume was, as a merge patch that puts it back.
+pub const ORIGIN_ANNOTATION: &str = "keelson.dev/restore-origin";
 
 impl JsonAnnotation for RestoreRequest {
     const KEY: &'static str = "keelson.dev/restore";

@@ -12,10 +12,11 @@ use api::core::v1::{
 use api::meta::ObjectMeta;
 use api::storage::v1::StorageClass;
 
+pub(super) use local_volumes::NODE_LABEL;
+pub use local_volumes::PROVISIONER;
+
 use super::PROVISIONED_BY;
 
-/// Its name in a StorageClass's `provisioner`.
-pub const PROVISIONER: &str = "keelson.dev/node-folder";
 /// The parent directory of volumes, unless the class or the node overrides it.
 const DEFAULT_ROOT: &str = "/var/lib/keelson/volumes";
 /// The node annotation that overrides it.
@@ -25,8 +26,6 @@ const ROOT_PARAMETER: &str = "path";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Appears in the version string of Keelson kubelets.
 const KEELSON_VERSION_MARKER: &str = "keelson";
-/// The label by which a kubelet finds its volumes.
-pub(super) const NODE_LABEL: &str = "keelson.dev/node";
 /// Set on a node whose kubelet records in the PVC that it created a volume. On a volume, it tells the kubelet that no
 /// such record means no data yet.
 pub(super) const TRACKS_CREATION_ANNOTATION: &str = "keelson.dev/tracks-volume-creation";

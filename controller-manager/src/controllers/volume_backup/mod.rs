@@ -12,6 +12,7 @@ use controller::{Action, Error, Queue};
 use jiff::Timestamp;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::BackupPolicy;
+use local_volumes::restore::{ORIGIN_ANNOTATION, RestoreRequest};
 use volume_backup::secrets::{self, NodeCredentials};
 
 use super::persistent_volume::copy::node_of;
@@ -95,6 +96,14 @@ impl VolumeBackupController {
             };
             let updated = self.client.api::<PersistentVolume>().update(&volume).await;
             updated.map_err(Error::client(format!("set the backup policy of {}", volume.name())))?;
+        }
+        for volume in plan.completed_restores {
+            let mut volume = PersistentVolume::clone(&volume);
+            let annotations = volume.metadata.annotations.get_or_insert_default();
+            annotations.remove(RestoreRequest::KEY);
+            annotations.remove(ORIGIN_ANNOTATION);
+            let updated = self.client.api::<PersistentVolume>().update(&volume).await;
+            updated.map_err(Error::client(format!("end the restore of {}", volume.name())))?;
         }
         Ok(Action::Done)
     }

@@ -33,6 +33,8 @@ pub(super) struct NodePlan {
     /// `None` if the node needs no access to the backups.
     pub credentials: Option<NodeCredentials>,
     pub policy_changes: Vec<(Arc<PersistentVolume>, Option<BackupPolicy>)>,
+    /// Their requests are removed. A node could otherwise reopen one, and get the password of its repository.
+    pub completed_restores: Vec<Arc<PersistentVolume>>,
 }
 
 /// `None` if the annotation is missing. Any value but `false` keeps the backups on.
@@ -98,7 +100,13 @@ pub(super) fn plan(cluster: Option<&ClusterSettings>, mut volumes: Vec<ObservedV
                 .map(|repository| (repository.uid.clone(), repository.password(&cluster.master_key)))
                 .collect(),
         });
+    let has_completed_restore = |volume: &Arc<PersistentVolume>| {
+        let annotations = volume.annotations();
+        RestoreRequest::from_annotations(annotations).is_some() && RestoreRequest::pending(annotations).is_none()
+    };
+    let all_volumes = volumes.into_iter().map(|observed| observed.volume);
     NodePlan {
+        completed_restores: all_volumes.filter(has_completed_restore).collect(),
         credentials,
         policy_changes,
     }
@@ -208,6 +216,7 @@ mod tests {
             let volume = observed(json!({"metadata": {"annotations": annotations}}), json!({}), json!({}));
             let plan = plan(Some(&cluster()), vec![volume], Timestamp::UNIX_EPOCH);
             assert_eq!(password_uids(&plan), expected);
+            assert_eq!(plan.completed_restores.len(), 2 - expected.len());
         }
     }
 }

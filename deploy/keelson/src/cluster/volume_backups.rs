@@ -61,10 +61,6 @@ pub async fn publish(api: &ApiClient, config: &ClusterConfig, key_file: &Path) -
         Some(key) => key,
         None => random_hex::<32>()?,
     };
-    if let Some(Destination::Directory(directory)) = settings.as_ref().map(|settings| &settings.destination) {
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-        created.with_context(|| format!("cannot create {directory}"))?;
-    }
     let settings = settings.map(|settings| BASE64_STANDARD.encode(json!(settings).to_string()));
     let patch = json!({
         "metadata": {"resourceVersion": secret["metadata"]["resourceVersion"]},
@@ -76,4 +72,13 @@ pub async fn publish(api: &ApiClient, config: &ClusterConfig, key_file: &Path) -
         pki::write_private(key_file, master_key.as_bytes())?;
     }
     Ok(())
+}
+
+/// Nodes take the directory's absence for an unmounted share, so it is created only when an operator applies settings.
+pub fn create_directory(config: &ClusterConfig) -> Result<()> {
+    let Some(Destination::Directory(directory)) = config.volume_backup_destination() else {
+        return Ok(());
+    };
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+    created.with_context(|| format!("cannot create {directory}"))
 }

@@ -57,6 +57,8 @@ pub struct S3Key {
 pub struct Retention {
     pub all: Duration,
     pub daily: Duration,
+    /// The number of daily backups within `daily`, if none is missed.
+    pub daily_count: usize,
 }
 
 /// The schema has checked the format. If it has not, the longest duration deletes nothing.
@@ -66,9 +68,12 @@ fn duration(text: &str) -> Duration {
 
 impl VolumeBackupSettings {
     pub fn retention(&self) -> Retention {
+        let daily = duration(&self.keep_for);
+        let period = duration(&self.interval).max(Duration::from_secs(86_400));
         Retention {
             all: duration(&self.keep_all_for),
-            daily: duration(&self.keep_for),
+            daily,
+            daily_count: (daily.as_secs() / period.as_secs()).try_into().unwrap_or(usize::MAX),
         }
     }
 }

@@ -359,6 +359,7 @@ impl ClusterStartup {
                 let settings = NodeSettings::new(config, &host.name, host.is_control_plane());
                 config_objects::update_node(&self.api, &host.name, &NodeSettings::default(), &settings).await?;
             }
+            volume_backups::create_directory(config)?;
             volume_backups::publish(&self.api, config, &self.cluster.dir.join("volume-backups.key")).await?;
             config_objects::update(&self.api, &ClusterConfig::default(), config).await
         })

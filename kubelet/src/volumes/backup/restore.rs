@@ -3,15 +3,17 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use api::Object as _;
 use api::core::v1::PersistentVolume;
 use client::ListParams;
+use jiff::Timestamp;
 use local_volumes::Progress;
-use local_volumes::restore::RestoreRequest;
+use local_volumes::restore::{ExistingData, RestoreRequest};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use volume_backup::{DATA_NAME, PROBE_STALL_LIMIT, Restic, Snapshot, TRANSFER_STALL_LIMIT, process};
 
@@ -21,11 +23,18 @@ use crate::isolation::on_own_thread;
 use crate::stats::dir_usage::DiskUsage;
 use crate::volumes::copy::reserve::DiskReserve;
 use crate::volumes::{loop_devices, moves, quota};
+use crate::walk::{self, MountHandling};
 
 const IN_USE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: RepositoryAccess) -> anyhow::Result<()> {
-    ensure!(Snapshot::is_id(&request.snapshot), "the request names no snapshot");
+    ensure!(
+        Snapshot::is_id(&request.snapshot) && Snapshot::is_id(&request.id),
+        "the request is malformed"
+    );
+    let thread_job = job.clone();
+    let existing_data = request.existing_data;
+    on_own_thread(move || check_existing_data(&thread_job.volume.path, existing_data)).await??;
     let slot = super::acquire(&job.context.restore_slots);
     let slot = job.cancel.run_until_cancelled(slot).await.context("cancelled")?;
     job.set_progress(Progress::default());
@@ -39,8 +48,8 @@ pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: Reposit
         // An API outage must not discard the download.
         if let Ok(Some(object)) = read_if_requested(job, request).await {
             let thread_job = job.clone();
-            let id = request.id.clone();
-            if on_own_thread(move || exchange_if_unused(&thread_job, &object, &id)).await?? {
+            let request = request.clone();
+            if on_own_thread(move || exchange_if_unused(&thread_job, &object, &request)).await?? {
                 return Ok(());
             }
         }
@@ -169,29 +178,97 @@ impl Download<'_> {
     }
 }
 
+/// Fails unless the operator has agreed to replace what is at `path` now.
+fn check_existing_data(path: &Path, agreed: ExistingData) -> anyhow::Result<()> {
+    match agreed {
+        _ if !path.try_exists()? => (),
+        ExistingData::SetAside => (),
+        ExistingData::Unexpected => {
+            bail!("the volume has data again, which was missing when the restore was requested")
+        }
+        ExistingData::DeleteIfUnchangedSince(limit) => ensure!(
+            last_change(path)? <= limit.as_second(),
+            "the volume was written to after {limit:.0}, so the restore must be confirmed again"
+        ),
+    }
+    Ok(())
+}
+
+/// In seconds since the epoch.
+fn last_change(path: &Path) -> io::Result<i64> {
+    let metadata = path.metadata()?;
+    let mut latest = metadata.ctime();
+    if metadata.is_dir() {
+        walk::visit_all(
+            walk::open_root(&path.canonicalize()?)?,
+            MountHandling::Skip,
+            &mut |entry| {
+                latest = latest.max(entry.stat.st_ctime);
+                Ok(())
+            },
+        )?;
+    }
+    Ok(latest)
+}
+
 /// Returns whether it has made the exchange. The old data is then among the work files, and is removed with them.
-fn exchange_if_unused(job: &Job, object: &PersistentVolume, request_id: &str) -> anyhow::Result<bool> {
+fn exchange_if_unused(job: &Job, object: &PersistentVolume, request: &RestoreRequest) -> anyhow::Result<bool> {
     let volume = &job.volume;
     if !job.context.volumes.fence(object, &volume.path) {
+        if let ExistingData::DeleteIfUnchangedSince(limit) = request.existing_data {
+            ensure!(Timestamp::now() <= limit, "a pod still uses the volume");
+        }
         return Ok(false);
     }
     if volume.is_device && volume.path.exists() {
         loop_devices::detach_all(&volume.path)?;
     }
+    check_existing_data(&volume.path, request.existing_data)?;
     job.check_cancelled()?;
     // An earlier move away from this node may still have to delete its source, which is about to be the new data.
     moves::remove_record(&volume.path)?;
-    let flags = if volume.path.symlink_metadata().is_ok() {
-        RenameFlags::RENAME_EXCHANGE
-    } else {
-        RenameFlags::RENAME_NOREPLACE
+    job.files.record_restore(&request.id)?;
+    volume.sync_parent()?;
+
+    let exists = volume.path.symlink_metadata().is_ok();
+    let flags = match request.existing_data {
+        ExistingData::DeleteIfUnchangedSince(_) if exists => RenameFlags::RENAME_EXCHANGE,
+        ExistingData::SetAside if exists => {
+            let set_aside = volume.path.with_added_extension(format!("replaced-{}", request.id));
+            fs::rename(&volume.path, &set_aside)?;
+            tracing::warn!(path = %set_aside.display(), "kept the older data of a restored volume");
+            RenameFlags::RENAME_NOREPLACE
+        }
+        _ => RenameFlags::RENAME_NOREPLACE,
     };
     renameat2(AT_FDCWD, &job.files.data(), AT_FDCWD, &volume.path, flags)
         .with_context(|| format!("cannot replace {}", volume.path.display()))?;
     volume.sync_parent()?;
-    // The volume exists, so this only sets its size.
-    volume.create()?;
-    job.files.record_restore(request_id)?;
-    volume.sync_parent()?;
+    // A pod's mount sets the size again, and reports the error.
+    let _ = volume.apply_size();
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_data_that_the_operator_knew_of_is_replaced() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let missing = directory.path().join("missing");
+        let present = directory.path();
+        let until = ExistingData::DeleteIfUnchangedSince;
+        for (path, agreed, is_allowed) in [
+            (missing.as_path(), ExistingData::Unexpected, true),
+            (missing.as_path(), until(Timestamp::UNIX_EPOCH), true),
+            (present, ExistingData::Unexpected, false),
+            (present, ExistingData::SetAside, true),
+            (present, until(Timestamp::MAX), true),
+            (present, until(Timestamp::UNIX_EPOCH), false),
+        ] {
+            assert_eq!(check_existing_data(path, agreed).is_ok(), is_allowed, "{agreed:?}");
+        }
+        Ok(())
+    }
 }

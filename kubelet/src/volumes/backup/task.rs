@@ -11,7 +11,7 @@ use client::{Cache, Patch};
 use daemon::backoff::Backoff;
 use jiff::Timestamp;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
-use local_volumes::moves::holds_pods;
+use local_volumes::moves::{MovePhase, MoveRequest};
 use local_volumes::restore::{RestoreRequest, RestoreStatus};
 use local_volumes::{JsonAnnotation as _, Progress};
 use parking_lot::Mutex;
@@ -147,13 +147,13 @@ impl VolumeTask {
         while let Some(volume) = self.current() {
             if let Some(request) = RestoreRequest::pending(volume.annotations()) {
                 self.restore_if_due(&volume, request).await;
-            } else if holds_pods(volume.annotations()) {
-                // At the end of a move, the data may not be at its path yet.
+            } else if is_arriving(&volume) {
                 self.backup_status.has_no_data = false;
             } else if let Some(policy) = BackupPolicy::from_annotations(volume.annotations()) {
                 self.back_up_if_due(volume, &policy).await;
-            } else {
+            } else if self.next_report <= Instant::now() {
                 self.backup_status.error = None;
+                self.backup_status.has_no_data = !self.has_data().await;
             }
             if self.next_report <= Instant::now() {
                 self.report().await;
@@ -296,7 +296,7 @@ impl VolumeTask {
         let work = async {
             let thread_job = job.clone();
             let id = request.id.clone();
-            if on_own_thread(move || thread_job.files.was_restored_by(&id) && thread_job.volume.path.exists()).await? {
+            if on_own_thread(move || thread_job.files.has_handled(&id)).await? {
                 return Ok(());
             }
             let repository = request.repository.parse().map_err(anyhow::Error::msg)?;
@@ -392,6 +392,12 @@ impl VolumeTask {
             tracing::debug!(%error, volume = volume.name(), "cannot report on a backup or restore");
         }
     }
+}
+
+/// Whether a move has assigned the volume to this node, and its data is not at its path yet.
+fn is_arriving(volume: &PersistentVolume) -> bool {
+    MoveRequest::from_annotations(volume.annotations())
+        .is_some_and(|request| request.phase == MovePhase::Switched && !request.is_installed(volume.annotations()))
 }
 
 fn claim_of(volume: &PersistentVolume) -> Option<(ObjectReference, RepositoryPath)> {

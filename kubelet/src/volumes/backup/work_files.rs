@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use crate::volumes::provisioned::ProvisionedVolume;
@@ -71,20 +71,40 @@ impl WorkFiles {
         walk::remove(&self.directory())
     }
 
-    /// A cluster that is restored from its own backup can ask again for a restore that has long been completed, which
-    /// would discard everything written since.
-    pub(super) fn was_restored_by(&self, request_id: &str) -> bool {
-        let ids: Vec<String> = state_file::read(&self.sibling("restores"));
-        ids.iter().any(|id| id == request_id)
+    /// Whether the request was carried out, or replaced by a later one. A cluster that is restored from its own backup
+    /// can repeat it.
+    pub(super) fn has_handled(&self, request_id: &str) -> bool {
+        let records: Vec<RestoreRecord> = state_file::read(&self.sibling("restores"));
+        let Ok(volume) = self.volume.symlink_metadata() else {
+            return false;
+        };
+        match records.iter().position(|record| record.request_id == request_id) {
+            Some(0) => records[0].inode == volume.ino(),
+            position => position.is_some(),
+        }
     }
 
+    /// Called before the data takes the volume's place, so that nothing can fail after that.
     pub(super) fn record_restore(&self, request_id: &str) -> io::Result<()> {
         let path = self.sibling("restores");
-        let mut ids: Vec<String> = state_file::read(&path);
-        ids.insert(0, request_id.to_owned());
-        ids.truncate(MAX_RESTORE_IDS);
-        state_file::write_synced(&path, &ids)
+        let mut records: Vec<RestoreRecord> = state_file::read(&path);
+        records.retain(|record| record.request_id != request_id);
+        let record = RestoreRecord {
+            request_id: request_id.to_owned(),
+            inode: self.data().symlink_metadata()?.ino(),
+        };
+        records.insert(0, record);
+        records.truncate(MAX_RESTORE_IDS);
+        state_file::write_synced(&path, &records)
     }
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RestoreRecord {
+    request_id: String,
+    /// Of the restored directory or file. It tells whether the exchange has happened.
+    inode: u64,
 }
 
 /// Called when the volume itself is removed.
@@ -98,4 +118,29 @@ pub(in crate::volumes) fn remove_all(volume: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_is_handled_from_the_exchange_on() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let volume = directory.path().join("pvc-1");
+        let files = WorkFiles::of(&volume);
+        fs::create_dir(&volume)?;
+        fs::create_dir_all(files.data())?;
+        files.record_restore("first")?;
+        assert!(!files.has_handled("first"));
+        fs::rename(files.data(), &volume)?;
+        assert!(files.has_handled("first"));
+
+        fs::create_dir(files.data())?;
+        files.record_restore("second")?;
+        assert!(files.has_handled("first") && !files.has_handled("second"));
+        fs::remove_dir(&volume)?;
+        assert!(!files.has_handled("first"));
+        Ok(())
+    }
 }

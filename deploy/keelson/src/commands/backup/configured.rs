@@ -169,6 +169,7 @@ pub fn start() -> Result<()> {
         problem: None,
         ..schedule::read_record()?.unwrap_or_default()
     })?;
+    load()?.map_or(Ok(()), |(_, config)| volume_backups::create_directory(&config))?;
     output::note("taking a backup");
     schedule::run_service()?;
     let directory = schedule::read_record()?.unwrap_or_default().directory;

@@ -9,17 +9,22 @@ use crate::config::volume_backup::Retention;
 
 /// `snapshots` are sorted by time.
 ///
-/// Ages count from the newest backup, so that neither a wrong clock nor a pause of the backups deletes any. The first
-/// backup of each day stays, so that a node cannot displace the good ones by adding more.
+/// Ages count from the newest backup, and the usual number of daily backups always stays, so that neither a wrong clock
+/// nor a pause of the backups lets one backup replace all. The first backup of each day stays, so that a node cannot
+/// displace the good ones by adding more.
 pub(super) fn expired(snapshots: &[Snapshot], retention: Retention, now: Timestamp) -> Vec<&Snapshot> {
     let ours = || snapshots.iter().filter(|snapshot| snapshot.volume().is_some());
     let Some(newest) = ours().rfind(|snapshot| snapshot.time <= now) else {
         return Vec::new();
     };
-    let mut days = BTreeSet::new();
+    let day_of = |snapshot: &Snapshot| snapshot.time.as_second().div_euclid(86_400);
+    let mut days = BTreeSet::from_iter(ours().map(day_of).filter(|day| *day <= day_of(newest)));
     let mut is_expired = |snapshot: &&Snapshot| {
         let age = newest.time.duration_since(snapshot.time);
-        let is_first_of_day = days.insert(snapshot.time.as_second().div_euclid(86_400));
+        let is_first_of_day = days.remove(&day_of(snapshot));
+        if is_first_of_day && days.len() < retention.daily_count {
+            return false;
+        }
         let limit = if is_first_of_day {
             retention.daily
         } else {
@@ -54,6 +59,7 @@ mod tests {
     const RETENTION: Retention = Retention {
         all: Duration::from_secs(10 * 3600),
         daily: Duration::from_secs(72 * 3600),
+        daily_count: 3,
     };
 
     #[test]
@@ -68,7 +74,8 @@ mod tests {
                 48,
                 &["1", "23", "25"],
             ),
-            ("too old", &[0, 24, 96], 96, &["0"]),
+            ("too old", &[0, 24, 48, 72, 96], 96, &["0"]),
+            ("the first after a long pause", &[0, 24, 48, 9000], 9000, &["0"]),
             ("backups stopped long ago", &[0, 24, 25], 9000, &[]),
             ("one from the future", &[0, 24, 25, 9000], 30, &[]),
             ("this clock is behind", &[100, 200], 0, &[]),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use api::patch::merge_patch;
 use hyper::Method;
-use local_volumes::restore::{RestoreRequest, RestoreStatus};
+use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION, RestoreRequest, RestoreStatus};
 use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 
@@ -18,8 +18,6 @@ use crate::commands::volume::claims::{ClaimName, LocalVolume, VOLUMES};
 use crate::commands::volume::format;
 use crate::system::output;
 
-/// While a restore to another node is unfinished: where the volume was, as a merge patch that puts it back.
-const ORIGIN_ANNOTATION: &str = "keelson.dev/restore-origin";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CONFLICTS: usize = 10;
 
@@ -74,6 +72,7 @@ async fn request<'a>(api: &ApiClient, restore: &'a Restore) -> Result<Running<'a
         snapshot: restore.point.snapshot.id.clone(),
         taken_at: restore.point.snapshot.time,
         bytes: restore.point.volume.used_bytes,
+        existing_data: restore.existing_data(jiff::Timestamp::now()),
     };
     let volume = match &restore.target {
         Target::Existing(volume) => {
@@ -112,11 +111,11 @@ async fn request<'a>(api: &ApiClient, restore: &'a Restore) -> Result<Running<'a
 
 /// The request of an interrupted command, if it is for the same restore and has not failed.
 fn running_request(volume: &LocalVolume, restore: &Restore) -> Option<RestoreRequest> {
-    let has_failed = volume
-        .annotation::<RestoreStatus>()
-        .is_some_and(|status| status.error.is_some());
+    let status = volume.annotation::<RestoreStatus>();
+    let has_failed = status.is_some_and(|status| status.error.is_some());
     RestoreRequest::pending_in_object(&volume.object).filter(|request| {
-        request.snapshot == restore.point.snapshot.id && volume.node == restore.location.node && !has_failed
+        let has_expired = matches!(request.existing_data, ExistingData::DeleteIfUnchangedSince(limit) if limit < jiff::Timestamp::now());
+        request.snapshot == restore.point.snapshot.id && volume.node == restore.location.node && !has_failed && !has_expired
     })
 }
 
@@ -271,10 +270,6 @@ impl Running<'_> {
         let node = &self.restore.location.node;
         let volume = api.get(&format!("{VOLUMES}/{}", self.volume)).await;
         let volume = volume.context("cannot follow the restore, which continues; run the command again")?;
-        ensure!(
-            RestoreRequest::from_object(&volume).as_ref() == Some(&self.request),
-            "the restore was cancelled, or replaced by another"
-        );
         delete_misplaced_pods(api, &claim, node).await?;
         let status = RestoreStatus::from_object(&volume).filter(|status| status.id == self.request.id);
         let status = status.unwrap_or_default();
@@ -282,9 +277,13 @@ impl Running<'_> {
             output::line(format_args!("{claim}: restored on {node}"));
             return Ok(true);
         }
+        ensure!(
+            RestoreRequest::from_object(&volume).as_ref() == Some(&self.request),
+            "the restore was cancelled, or replaced by another"
+        );
         if let Some(error) = status.error {
             bail!(
-                "{}. {node} keeps trying, and the claim's pods wait; restore another backup, or give up with `keelson volume restore {claim} --cancel`",
+                "{}. {node} keeps trying, and the claim's pods wait; run the command again, or give up with `keelson volume restore {claim} --cancel`",
                 format::untrusted(&error)
             );
         }
@@ -319,7 +318,7 @@ pub(super) async fn cancel(api: &ApiClient, claim: &ClaimName) -> Result<()> {
     let volume = volume.reload(api).await?;
     delete_misplaced_pods(api, claim, &volume.node).await?;
     output::line(format_args!(
-        "{claim}: the restore is cancelled, and the volume on {} is as it was",
+        "{claim}: the restore is cancelled, and the volume keeps the data that it now has on {}",
         volume.node
     ));
     let has_backup = volume

@@ -9,11 +9,13 @@ use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::RestoreRequest;
+use local_volumes::state::CREATED_CONDITION;
 use serde_json::Value;
 
 use super::claims::{ClaimName, LocalVolume, VOLUMES};
 use super::repositories::{Repositories, RestorePoint};
 use crate::cluster::api::ApiClient;
+use crate::cluster::workloads::has_condition;
 use crate::system::{block_on, output};
 use placement::Placement;
 use plan::{PointChoice, Restore, Target};
@@ -162,12 +164,19 @@ impl Planner<'_> {
             _ => (volume.repository.clone(), self.choice()),
         };
         let points = self.repositories.points_in(&repository)?;
-        if points.is_empty() && is_node_ready && status.last_good.is_none() && pending.is_none() {
-            // No pod has used it yet.
+        if points.is_empty() && is_node_ready && pending.is_none() && !self.was_used(volume)? {
             return Ok(None);
         }
         let point = plan::choose_point(&points, None, choice, Timestamp::now()).context("it has no such backup")?;
         self.in_place(volume, point).map(Some)
+    }
+
+    fn was_used(&self, volume: &LocalVolume) -> Result<bool> {
+        let claim = block_on(volume.claim().get(self.api))??;
+        let has_backup = volume
+            .annotation::<BackupStatus>()
+            .is_some_and(|status| status.last_good.is_some());
+        Ok(has_backup || has_condition(&claim, CREATED_CONDITION))
     }
 
     fn in_place(&self, volume: &LocalVolume, point: &RestorePoint) -> Result<Restore> {

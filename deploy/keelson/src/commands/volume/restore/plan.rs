@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use jiff::{SignedDuration, Timestamp};
 use local_volumes::backup::BackupStatus;
+use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION};
 use serde_json::Value;
 use volume_backup::{RepositoryPath, Snapshot};
 
@@ -16,6 +17,8 @@ use crate::commands::volume::repositories::RestorePoint;
 pub(super) const RESTORED_VOLUME_PREFIX: &str = "pvc-restored-";
 /// A backup that is further in the future would otherwise be the newest for ever.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
+/// For the pods to stop writing. What they write later was not covered by the confirmation.
+const TERMINATION_TIME: SignedDuration = SignedDuration::from_mins(10);
 
 pub(super) fn is_restored_volume_name(name: &str) -> bool {
     name.strip_prefix(RESTORED_VOLUME_PREFIX).is_some_and(Snapshot::is_id)
@@ -53,6 +56,11 @@ pub(super) fn check_fits(volume: &LocalVolume, point: &RestorePoint) -> Result<(
     ensure!(
         volume.object["metadata"]["annotations"][local_volumes::MOVE].is_null(),
         "{claim} is being moved; finish or cancel the move first"
+    );
+    // Its old node would take a relocation for the deletion, and remove the data.
+    ensure!(
+        volume.object["metadata"]["deletionTimestamp"].is_null(),
+        "the PersistentVolume of {claim} is being deleted; restore it with --as"
     );
     ensure!(
         (spec["volumeMode"] == "Block") == point.volume.is_block,
@@ -99,14 +107,23 @@ impl Restore {
         matches!(self.target, Target::Existing(_))
     }
 
+    /// What [`Self::describe`] tells the operator.
+    pub(super) fn existing_data(&self, now: Timestamp) -> ExistingData {
+        match &self.target {
+            Target::Existing(volume) if is_relocation(volume, &self.location.node) => ExistingData::SetAside,
+            Target::Existing(volume) if !has_no_data(volume) => {
+                ExistingData::DeleteIfUnchangedSince(now + TERMINATION_TIME)
+            }
+            _ => ExistingData::Unexpected,
+        }
+    }
+
     /// A pod that waits for missing data on the right node can go on waiting. Any other may have the old data mounted.
     pub(super) fn must_delete(&self, pod: &Value) -> bool {
         let Target::Existing(volume) = &self.target else {
             return false;
         };
-        let has_no_data = volume
-            .annotation::<BackupStatus>()
-            .is_some_and(|status| status.has_no_data);
+        let has_no_data = has_no_data(volume);
         let mut containers = pod["status"]["containerStatuses"].as_array().into_iter().flatten();
         let is_running = containers.any(|container| container["state"]["running"].is_object());
         match pod["spec"]["nodeName"].as_str() {
@@ -145,25 +162,37 @@ impl Restore {
     }
 }
 
+fn has_no_data(volume: &LocalVolume) -> bool {
+    volume
+        .annotation::<BackupStatus>()
+        .is_some_and(|status| status.has_no_data)
+}
+
+/// Also true if an unfinished restore has already assigned the volume to that node.
+fn is_relocation(volume: &LocalVolume, target_node: &str) -> bool {
+    volume.node != target_node || volume.object["metadata"]["annotations"][ORIGIN_ANNOTATION].is_string()
+}
+
 fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placement) -> Vec<String> {
     let old_node = &volume.node;
     let path = volume.object["spec"]["local"]["path"].as_str().unwrap_or_default();
-    let has_no_data = volume
-        .annotation::<BackupStatus>()
-        .is_some_and(|status| status.has_no_data);
+    let has_no_data = has_no_data(volume);
     let mut lines = Vec::new();
     if has_no_data && placement.is_ready(old_node) {
         lines.push(format!(
             "{path} is missing on {old_node}; if its disk is only not mounted, mount it instead"
         ));
-    } else if old_node == target_node {
+    } else if !is_relocation(volume, target_node) {
         lines.push("deletes the volume's present data, including everything written since that backup".to_owned());
-    } else {
+    } else if old_node != target_node {
         lines.push(format!(
             "abandons everything written since that backup; {path} on {old_node} stays until you delete it"
         ));
+    }
+    if is_relocation(volume, target_node) {
         lines.push(format!(
-            "deletes any copy of the volume that {target_node} has from earlier"
+            "if {target_node} has older data of the volume, keeps it as {}.replaced-ID",
+            volume.name
         ));
     }
     if placement.exists(old_node) && !placement.is_ready(old_node) {
@@ -240,6 +269,10 @@ mod tests {
     fn backup_must_fit_the_volume() {
         for (patch, expected) in [
             (serde_json::json!({}), ""),
+            (
+                serde_json::json!({"metadata": {"deletionTimestamp": "now"}}),
+                "being deleted",
+            ),
             (
                 serde_json::json!({"spec": {"capacity": {"storage": "1Ki"}}}),
                 "larger than",
