@@ -227,6 +227,7 @@ mod tests {
             ClaimAction::Bind(volume) => ("bind", volume.name()),
             ClaimAction::SetClass(class) => ("class", class),
             ClaimAction::Provision => ("provision", ""),
+            ClaimAction::ProvisionNfs => ("nfs", ""),
             ClaimAction::Ask(provisioner) => ("ask", provisioner),
             ClaimAction::Wait(notice) => ("wait", notice.as_ref().map_or("", |notice| notice.reason)),
             ClaimAction::Lost(notice) => ("lost", notice.reason),
@@ -243,6 +244,7 @@ mod tests {
             class("kubernetes.io/no-provisioner", false),
             class("csi.example.com", false),
         );
+        let shared = class(nfs::PROVISIONER, false);
         let free = [volume("pv", "fast", None)];
         let kept = [volume("pv", "fast", Some(""))];
         let none: [Arc<PersistentVolume>; 0] = [];
@@ -261,6 +263,7 @@ mod tests {
                 &[],
                 ("wait", "WaitForFirstConsumer"),
             ),
+            (claim(Some("fast"), "", &[]), &none, Some(&shared), &[], ("nfs", "")),
             (claim(Some("fast"), "", &[]), &kept, Some(&waiting), &[], ("bind", "pv")),
             (
                 claim(Some("fast"), "", &[]),
