@@ -315,7 +315,7 @@ pub struct ExternalAuth {
     /// The URL's path and query.
     target: Template,
     /// `None` if the URL cannot be resolved to a backend.
-    pub seat: Option<AuthBackend>,
+    pub backend: Option<AuthBackend>,
 }
 
 fn auth_unavailable() -> AccessDenial {
@@ -332,7 +332,7 @@ impl ExternalAuth {
         Self {
             target: Template::parse(&format!("{slash}{target}")),
             terms,
-            seat: backend,
+            backend,
         }
     }
 
@@ -426,7 +426,7 @@ impl ExternalAuth {
         let uri = uri
             .filter(|uri| !crate::paths::is_unsafe(uri.path()))
             .ok_or_else(auth_unavailable)?;
-        let backend = self.seat.as_ref().ok_or_else(auth_unavailable)?;
+        let backend = self.backend.as_ref().ok_or_else(auth_unavailable)?;
         let (routed, host) = match backend {
             AuthBackend::RequestHost => (Self::route(subject, &uri), variables.origin.host),
             _ => (None, self.terms.url_parts().1),

@@ -147,7 +147,7 @@ pub(crate) struct RetryableBody(Option<Arc<SharedBodyState>>);
 #[derive(Debug)]
 struct SharedBodyState {
     body: Mutex<IncomingBody>,
-    is_begun: AtomicBool,
+    has_started: AtomicBool,
     is_too_large: AtomicBool,
     is_malformed: AtomicBool,
     /// The task that sends the body to the backend.
@@ -208,7 +208,7 @@ impl RetryableBody {
         Self((!body.is_end_stream()).then(|| {
             Arc::new(SharedBodyState {
                 body: Mutex::new(body),
-                is_begun: AtomicBool::new(false),
+                has_started: AtomicBool::new(false),
                 is_too_large: AtomicBool::new(false),
                 is_malformed: AtomicBool::new(false),
                 sender: AtomicWaker::new(),
@@ -226,7 +226,7 @@ impl RetryableBody {
     /// Whether reading has started, after which it cannot be retried.
     pub(crate) fn has_started(&self) -> bool {
         let content = self.0.as_ref();
-        content.is_some_and(|content| content.is_begun.load(Ordering::Acquire))
+        content.is_some_and(|content| content.has_started.load(Ordering::Acquire))
     }
 
     /// Whether the client exceeded the size limit.
@@ -282,7 +282,7 @@ impl RetryableBody {
 
 impl SharedBodyState {
     fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        self.is_begun.store(true, Ordering::Release);
+        self.has_started.store(true, Ordering::Release);
         self.sender.register(cx.waker());
         let polled = Pin::new(&mut *self.body.lock()).poll_frame(cx);
         let Poll::Ready(frame) = polled else {

@@ -244,8 +244,8 @@ impl ClusterApi for ApiServerClient {
         let own = format!("spec.nodeName={}", self.node().name());
         let slices = api.list(&ListParams::default().fields(&own)).await;
         let slices = slices.map_err(|error| to_cluster_error(&error))?;
-        let told_by: BTreeSet<&String> = slices.items.iter().map(|slice| &slice.spec.driver).collect();
-        for driver in told_by.into_iter().filter(|driver| !drivers.contains(*driver)) {
+        let publishers: BTreeSet<&String> = slices.items.iter().map(|slice| &slice.spec.driver).collect();
+        for driver in publishers.into_iter().filter(|driver| !drivers.contains(*driver)) {
             tracing::warn!(
                 driver,
                 "DRA driver is no longer registered; deleting its ResourceSlices for this node"

@@ -315,7 +315,7 @@ pub(crate) fn apply(
     }
     let external_auth = nginx_annotations.external.as_ref().map(|external| {
         let external_auth = build_external_auth(external, ingress, context);
-        if external_auth.seat.is_none() {
+        if external_auth.backend.is_none() {
             is_closed = true;
             faults.push(format!(
                 "auth-url: {:?} is not a valid URL, so the Ingress returns 503; name a Service, as in http://NAME.NAMESPACE.svc/path",

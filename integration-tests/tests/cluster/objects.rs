@@ -69,8 +69,9 @@ pub fn change(cluster: &Cluster) {
 /// Newer kubectl versions include the namespace in their output.
 fn suffix(kubectl: &integration_tests::Kubectl, namespace: &str) -> String {
     let name = "kube-root-ca.crt";
-    let said = kubectl.run(&format!("delete configmap {name} -n {namespace}"));
-    said.trim_end()
+    let output = kubectl.run(&format!("delete configmap {name} -n {namespace}"));
+    output
+        .trim_end()
         .trim_start_matches(&format!("configmap \"{name}\" deleted"))
         .to_owned()
 }

@@ -245,12 +245,12 @@ impl ImagePullRecords {
     /// If the records cannot be written.
     pub(crate) fn prune(
         &self,
-        PullRecordsSnapshot(begun, mut gone): PullRecordsSnapshot,
+        PullRecordsSnapshot(pulls_started, mut gone): PullRecordsSnapshot,
         present: &BTreeSet<&str>,
     ) -> std::io::Result<()> {
         let mut state = self.state.lock();
         gone.retain(|id| !present.contains(id.as_str()));
-        if gone.is_empty() || state.pulls_started != begun || state.pulls.values().any(|pull| pull.count > 0) {
+        if gone.is_empty() || state.pulls_started != pulls_started || state.pulls.values().any(|pull| pull.count > 0) {
             return Ok(());
         }
         state.records.retain(|id, _| !gone.contains(id));

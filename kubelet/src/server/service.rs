@@ -128,8 +128,8 @@ impl NodeService {
     }
 
     async fn collect_stats(&self, detail: StatsDetail) -> Result<StatsSnapshot, Status> {
-        let figures = self.stats.collect(detail).await;
-        figures.map_err(|error| Status::unavailable(error.to_string()))
+        let stats = self.stats.collect(detail).await;
+        stats.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     /// Computed at scrape time, since the TTLs change without any event.

@@ -61,7 +61,7 @@ impl VolumeManager {
                 pod: pods.clone(),
                 facts: facts.clone(),
                 schedule: VolumeSchedule::default(),
-                troubles: HashMap::new(),
+                failure_logs: HashMap::new(),
                 news: teller.clone(),
                 refreshing: requests.clone(),
                 changed: changed.clone(),
@@ -138,7 +138,7 @@ struct VolumeReconciler {
     facts: Arc<PodRuntimeInfo>,
     schedule: VolumeSchedule,
     /// The failure log of each volume.
-    troubles: HashMap<String, FailureLog>,
+    failure_logs: HashMap<String, FailureLog>,
     news: watch::Sender<()>,
     refreshing: watch::Sender<bool>,
     changed: Arc<Notify>,
@@ -230,7 +230,7 @@ impl VolumeReconciler {
 
     async fn record_outcome(&mut self, uid: &str, name: &str, outcome: Result<ReadyVolume, VolumeSetUpError>) {
         let pod = self.pod.borrow().clone();
-        let failures = self.troubles.entry(name.to_owned()).or_insert_with(|| {
+        let failures = self.failure_logs.entry(name.to_owned()).or_insert_with(|| {
             let remedy = "see the pod's events; the volume keeps its previous contents";
             FailureLog::new("set up or refresh a pod's volume", remedy)
         });

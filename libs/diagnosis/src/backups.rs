@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn stopped_backups_are_a_warning() {
         let now = "2026-03-04T12:00:00Z".parse().expect("a time");
-        for (taken, expected, is_trouble) in [
+        for (taken, expected, expects_problem) in [
             ("2026-03-03T12:00:00Z", "last taken 2026-03-03 on alpha, in /srv", false),
             (
                 "2026-03-01T12:00:00Z",
@@ -110,7 +110,7 @@ mod tests {
             let map = json!({"data": {"machine": "alpha", "folder": "/srv", "taken": taken, "problem": "disk full", "problemAfter": "2026-03-04T00:00:00Z"}});
             let (text, is_problem) = BackupRecord::from_config_map(&map).describe(now);
             assert!(text.contains(expected), "{text}");
-            assert_eq!(is_problem, is_trouble, "{taken}");
+            assert_eq!(is_problem, expects_problem, "{taken}");
         }
     }
 }

@@ -291,14 +291,14 @@ fn mentioned(schema: &FieldCursor<'_>, junctor: &FieldCursor<'_>, errors: &mut E
         structural.required(errors, &format!("because it is defined in {junctor}"));
     };
     alternatives(schema, junctor, errors);
-    let (items, said_items) = (schema.get("items"), junctor.get("items"));
-    match (items.exists(), said_items.value.is_object()) {
-        (true, true) => mentioned(&items, &said_items, errors),
-        (false, true) => missing(&items, &said_items, errors),
+    let (items, junctor_items) = (schema.get("items"), junctor.get("items"));
+    match (items.exists(), junctor_items.value.is_object()) {
+        (true, true) => mentioned(&items, &junctor_items, errors),
+        (false, true) => missing(&items, &junctor_items, errors),
         _ => {}
     }
-    let (properties, said_properties) = (schema.get("properties"), junctor.get("properties"));
-    for (name, junctor) in said_properties.entries() {
+    let (properties, junctor_properties) = (schema.get("properties"), junctor.get("properties"));
+    for (name, junctor) in junctor_properties.entries() {
         let property = properties.key(name);
         if property.exists() {
             mentioned(&property, &junctor, errors);

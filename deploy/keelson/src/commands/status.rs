@@ -57,22 +57,22 @@ pub fn status() -> Result<()> {
         output::line("this host is not part of a cluster; run `keelson init` or `keelson join`");
         return Ok(());
     };
-    let mut troubles = report_units(&machine);
-    troubles += block_on(crate::node::api_servers::report_status())?;
+    let mut problem_count = report_units(&machine);
+    problem_count += block_on(crate::node::api_servers::report_status())?;
     if machine.raft_id.is_some() {
         let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
-        troubles += block_on(report_cluster(&mut node_list, &machine))?;
-        troubles += super::manifests::report_status();
+        problem_count += block_on(report_cluster(&mut node_list, &machine))?;
+        problem_count += super::manifests::report_status();
     }
-    troubles += crate::node::agent::report_status();
-    troubles += report_certificates(OffsetDateTime::now_utc())?;
+    problem_count += crate::node::agent::report_status();
+    problem_count += report_certificates(OffsetDateTime::now_utc())?;
     let mut warnings = preflight::warnings(machine.raft_id.is_some())?;
     warnings.extend(library_updates::pending_restart());
     let registries = files::applied().ok().flatten().unwrap_or_default().config.registries;
     match containerd_registries::problem(&registries) {
         Ok(None) => (),
         Ok(Some(RegistryProblem::Ignored)) => {
-            troubles += 1;
+            problem_count += 1;
             warnings.push("containerd ignores the key `registries`; run `keelson config containerd`".into());
         }
         Ok(Some(RegistryProblem::InlineSettings)) => warnings
@@ -84,8 +84,8 @@ pub fn status() -> Result<()> {
         report::push("warnings", advice);
     }
     report_warnings(&machine);
-    report::set("problems", troubles);
-    ensure!(troubles == 0, "found {troubles} problem(s), see above");
+    report::set("problems", problem_count);
+    ensure!(problem_count == 0, "found {problem_count} problem(s), see above");
     Ok(())
 }
 
@@ -117,10 +117,10 @@ fn report_units(machine: &NodeDescription) -> usize {
     };
     output::line(format_args!("{} at {}, {role}\n", machine.name, machine.address));
     let all = units::required_units(machine);
-    let mut troubles = 0;
+    let mut problem_count = 0;
     for unit in all.iter().copied().chain(["containerd"]) {
         let (state, is_active) = unit_state(unit);
-        troubles += usize::from(!is_active);
+        problem_count += usize::from(!is_active);
         match is_active {
             true => print_unit(unit, &state),
             false => print_unit(
@@ -129,7 +129,7 @@ fn report_units(machine: &NodeDescription) -> usize {
             ),
         }
     }
-    troubles + report_gateway()
+    problem_count + report_gateway()
 }
 
 /// A unit's `ActiveState`, and whether it is active.
@@ -179,33 +179,33 @@ async fn report_cluster(node_list: &mut NodeList, machine: &NodeDescription) -> 
         node_list.merge_cluster_nodes(cluster_nodes);
     }
     output::line("\nAPI servers");
-    let mut troubles = 0;
+    let mut problem_count = 0;
     let states = async { MembershipClient::at(node_list.servers())?.states().await };
     match states.await {
         Ok(states) if states.is_empty() => {
-            troubles += 1;
+            problem_count += 1;
             output::line(
                 "  this API server has no data and finds no cluster; check that /var/lib/kube-apiserver is mounted, start the other members, or run `keelson restore --replace`",
             );
         }
         Ok(states) => {
-            troubles += report_separate_clusters(node_list, &states).await;
+            problem_count += report_separate_clusters(node_list, &states).await;
             for (member, state) in states {
                 member::record(&member, &state);
-                troubles += usize::from(state.is_err());
+                problem_count += usize::from(state.is_err());
                 let state = state.map_or_else(|error| format!("not responding: {error:#}"), str::to_owned);
                 output::line(format_args!("  {:<26} {:<22} {state}", member.name, member.address));
             }
         }
         Err(error) => {
-            troubles += 1;
+            problem_count += 1;
             output::line(format_args!("  {error:#}"));
         }
     }
     output::line("\nnodes");
     match cluster_nodes {
         Ok(cluster_nodes) => {
-            let mut problems = troubles
+            let mut problems = problem_count
                 + report_nodes(node_list, &cluster_nodes).await
                 + report_clock_skew(node_list, &cluster_nodes).await
                 + report_diagnosis(node_list, machine).await
@@ -221,7 +221,7 @@ async fn report_cluster(node_list: &mut NodeList, machine: &NodeDescription) -> 
         }
         Err(error) => {
             output::line(format_args!("  unknown: {error:#}"));
-            troubles + 1
+            problem_count + 1
         }
     }
 }

@@ -56,14 +56,14 @@ mod tests {
             &[PressureCondition::Memory][..],
             &[PressureCondition::Disk, PressureCondition::Memory][..],
         );
-        let both_said = "The node had condition: [MemoryPressure DiskPressure]. ";
+        let both_message = "The node had condition: [MemoryPressure DiskPressure]. ";
         for (pod, pressures, expected) in [
             (&plain, &[][..], ""),
             (&plain, memory, "The node had condition: [MemoryPressure]. "),
             (&with_request, memory, ""),
             (&tolerates, memory, ""),
-            (&with_request, both, both_said),
-            (&tolerates, both, both_said),
+            (&with_request, both, both_message),
+            (&tolerates, both, both_message),
             (&critical, both, ""),
         ] {
             assert_eq!(judged(pod, pressures), expected);
