@@ -182,10 +182,7 @@ async fn proxy_to_local_host_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_and_upgrades_are_proxied() {
-    let Some(ip) = own_address() else {
-        // Without a non-loopback address there is nothing that a proxy may reach.
-        return;
-    };
+    let ip = own_address().expect("this test needs a host with a default route, because the proxy refuses loopback");
     let (server, admin) = TestApiServer::start().await;
     let backend = backend(ip).await;
     let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [{"name": "web", "port": 80}]}});

@@ -10,6 +10,7 @@ use api::core::v1::{Node, Pod};
 use api::schema::{FieldType, Message};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 /// Fields that the kubelet acts on.
 const IMPLEMENTED: &str = "
@@ -52,7 +53,7 @@ ContainerPort containerPort hostIP hostPort protocol
 ContainerResizePolicy resourceName restartPolicy
 ResourceRequirements claims limits requests
 ResourceClaim name request
-PodResourceClaim name resourceClaimName resourceClaimTemplateName
+PodResourceClaim name resourceClaimName
 ContainerRestartRule action exitCodes
 ContainerRestartRuleOnExitCodes operator values
 SecurityContext allowPrivilegeEscalation appArmorProfile capabilities privileged procMount readOnlyRootFilesystem runAsGroup runAsNonRoot runAsUser
@@ -122,6 +123,11 @@ const HANDLED_ELSEWHERE: &[(&str, &str, &str)] = &[
         "PodSpec",
         "automountServiceAccountToken",
         "the API server adds the volume",
+    ),
+    (
+        "PodResourceClaim",
+        "resourceClaimTemplateName",
+        "a controller creates the claim, and names it in the pod's status",
     ),
     ("PodSpec", "nodeName", "the scheduler's; it is why the pod is here"),
     ("PodSpec", "preemptionPolicy", "the scheduler's"),
@@ -276,4 +282,36 @@ fn every_field_is_implemented_rejected_or_handled_elsewhere() {
         assert!(is_rejected(spec), "{message}.{field} is taken and ignored: {spec}");
     }
     assert!(!is_rejected(&json!({"containers": [{"name": "c"}]})));
+}
+
+/// Adds the words of the code below `path`, without tests and comments. `hostIPC` and `host_ipc` give the same word.
+fn collect_words(path: &Path, words: &mut BTreeSet<String>) {
+    let name = path.file_name().unwrap().to_string_lossy();
+    if name.contains("test") || path.ends_with("pods/fields.rs") {
+        return;
+    }
+    if path.is_dir() {
+        for entry in path.read_dir().unwrap() {
+            collect_words(&entry.unwrap().path(), words);
+        }
+        return;
+    }
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    for line in code.lines().filter(|line| !line.trim_start().starts_with("//")) {
+        let names = line.split(|c: char| !c.is_alphanumeric() && c != '_');
+        words.extend(names.map(|name| name.replace('_', "").to_lowercase()));
+    }
+}
+
+/// The API server's test of this kind is satisfied by any code that names a field, such as Pod Security admission.
+#[test]
+fn implemented_fields_are_named_in_the_code_that_runs_pods() {
+    let mut words = BTreeSet::new();
+    for directory in ["src", "../libs/predicates/src"] {
+        collect_words(Path::new(directory), &mut words);
+    }
+    let fields = IMPLEMENTED.lines().flat_map(|line| line.split_whitespace().skip(1));
+    let unnamed = Vec::from_iter(fields.filter(|field| !words.contains(&field.to_lowercase())));
+    assert_eq!(unnamed, [""; 0], "implement these fields, or move them to another list");
 }

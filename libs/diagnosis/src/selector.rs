@@ -1,4 +1,4 @@
-//! Label and node selectors.
+//! Label and node selectors in JSON form, with the scheduler's operators.
 
 use serde_json::Value;
 
@@ -6,23 +6,8 @@ use crate::json::Json;
 
 /// Whether a label with this value, or its absence, satisfies an entry of `matchExpressions`.
 pub(crate) fn satisfies(expression: &Value, value: Option<&str>) -> bool {
-    let is_listed = value.is_some_and(|value| expression["values"].items().iter().any(|item| item == value));
-    let compare = || {
-        Some(
-            value?
-                .parse::<i64>()
-                .ok()?
-                .cmp(&expression["values"][0].text().parse().ok()?),
-        )
-    };
-    match expression["operator"].text() {
-        "In" => is_listed,
-        "NotIn" => !is_listed,
-        "Exists" => value.is_some(),
-        "Gt" => compare() == Some(std::cmp::Ordering::Greater),
-        "Lt" => compare() == Some(std::cmp::Ordering::Less),
-        _ => value.is_none(),
-    }
+    let values = expression["values"].items().iter().map(Json::text);
+    predicates::node::satisfies(expression["operator"].text(), values, value)
 }
 
 /// Whether a PersistentVolume's node affinity allows a Node.

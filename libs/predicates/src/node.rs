@@ -79,15 +79,20 @@ pub fn matches(term: &NodeSelectorTerm, node: NodeLabelsRef<'_>) -> bool {
 }
 
 fn meets_requirement(wanted: &NodeSelectorRequirement, value: Option<&str>) -> bool {
-    let values = wanted.values.as_deref().unwrap_or_default();
-    let listed = |value: &str| values.iter().any(|candidate| candidate == value);
+    let values = wanted.values.iter().flatten().map(String::as_str);
+    satisfies(&wanted.operator, values, value)
+}
+
+/// Whether a label with this value, or its absence, satisfies an entry of `matchExpressions`.
+pub fn satisfies<'a>(operator: &str, values: impl Iterator<Item = &'a str> + Clone, value: Option<&str>) -> bool {
+    let listed = |value: &str| values.clone().any(|candidate| candidate == value);
     let ordered = |test: fn(i64, i64) -> bool| {
         let numbers = value
             .and_then(|value| value.parse().ok())
-            .zip(values.first().and_then(|limit| limit.parse().ok()));
+            .zip(values.clone().next().and_then(|limit| limit.parse().ok()));
         numbers.is_some_and(|(value, limit)| test(value, limit))
     };
-    match wanted.operator.as_str() {
+    match operator {
         "In" => value.is_some_and(listed),
         "NotIn" => !value.is_some_and(listed),
         "Exists" => value.is_some(),

@@ -352,28 +352,81 @@ mod tests {
         world
     }
 
+    /// The part of an action that the tables compare.
+    fn summary(action: &SnapshotAction) -> String {
+        match action {
+            SnapshotAction::Nothing => "nothing".into(),
+            SnapshotAction::BindContent => "bind the content".into(),
+            SnapshotAction::DeleteContent => "delete the content".into(),
+            SnapshotAction::Create(resource, _) => format!("create {resource}"),
+            SnapshotAction::Patch(patch) => format!("finalizers: {}", patch["metadata"]["finalizers"]),
+            SnapshotAction::Wait(message) => format!("wait: {message}"),
+            SnapshotAction::Status(status) => match status["error"]["message"].as_str() {
+                Some(message) => format!("error: {message}"),
+                None => format!("ready: {}, size: {}", status["readyToUse"], status["restoreSize"]),
+            },
+            SnapshotAction::WriteVolume(volume) => {
+                let verb = if copy::is_discarded(volume) { "discard" } else { "write" };
+                let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
+                format!("{verb} {}", local.unwrap().path)
+            }
+        }
+    }
+
     #[test]
     fn snapshot_follows_only_its_own_content() {
         let deleted = "snapshot:metadata:deletionTimestamp=t";
         let foreign = "content:spec:volumeSnapshotRef:namespace=b";
         let new = "content=null";
         for (first, second, expected) in [
-            (new, "", "Create(\"volumesnapshotcontents"),
-            (new, "class=null", "Create(\"volumesnapshotclasses"),
-            (new, "class:driver=csi", "must name"),
-            (new, "class:parameters:a=b", "unknown parameter"),
-            (new, "snapshot:metadata:finalizers=null", SNAPSHOT_FINALIZER),
-            (new, "snapshot:status:boundVolumeSnapshotContentName=c", "is missing"),
-            ("", "content:spec:driver=csi", "Nothing"),
-            ("", "content:spec:volumeSnapshotRef:uid=null", "BindContent"),
-            ("", "content:spec:volumeSnapshotRef:uid=old", "different snapshot"),
-            ("", "content:status:restoreSize=1048576", "1Mi"),
-            (foreign, "", "different snapshot"),
-            (foreign, "snapshot:status:error:message=upstream", "Wait"),
-            (deleted, "", "DeleteContent"),
-            (deleted, foreign, "Array []"),
-            (deleted, "content:spec:deletionPolicy=Retain", "Array []"),
-            (deleted, "restoring=true content:status:readyToUse=true", "Wait"),
+            (new, "", "create volumesnapshotcontents"),
+            (new, "class=null", "create volumesnapshotclasses"),
+            (
+                new,
+                "class:driver=csi",
+                "error: volumeSnapshotClassName must name a VolumeSnapshotClass with the driver keelson.dev/node-folder",
+            ),
+            (
+                new,
+                "class:parameters:a=b",
+                r#"error: VolumeSnapshotClass keelson-local: unknown parameter "a""#,
+            ),
+            (
+                new,
+                "snapshot:metadata:finalizers=null",
+                &format!(r#"finalizers: ["{SNAPSHOT_FINALIZER}"]"#),
+            ),
+            (
+                new,
+                "snapshot:status:boundVolumeSnapshotContentName=c",
+                "error: VolumeSnapshotContent is missing",
+            ),
+            ("", "content:spec:driver=csi", "nothing"),
+            ("", "content:spec:volumeSnapshotRef:uid=null", "bind the content"),
+            (
+                "",
+                "content:spec:volumeSnapshotRef:uid=old",
+                "error: VolumeSnapshotContent [c] is bound to a different snapshot",
+            ),
+            ("", "content:status:restoreSize=1048576", r#"ready: false, size: "1Mi""#),
+            (
+                foreign,
+                "",
+                "error: VolumeSnapshotContent [c] is bound to a different snapshot",
+            ),
+            (
+                foreign,
+                "snapshot:status:error:message=upstream",
+                "wait: VolumeSnapshotContent [c] is bound to a different snapshot",
+            ),
+            (deleted, "", "delete the content"),
+            (deleted, foreign, "finalizers: []"),
+            (deleted, "content:spec:deletionPolicy=Retain", "finalizers: []"),
+            (
+                deleted,
+                "restoring=true content:status:readyToUse=true",
+                "wait: Snapshot is being used to restore a PVC",
+            ),
         ] {
             let world = world(&format!("{first} {second}"));
             let state = SnapshotState {
@@ -383,8 +436,8 @@ mod tests {
                 classes: &Vec::from_iter(world.get("class").cloned()),
                 is_restoring: world["restoring"] == true,
             };
-            let action = format!("{:?}", snapshot(state, Timestamp::UNIX_EPOCH));
-            assert!(action.contains(expected), "{first} {second}: {action}");
+            let action = snapshot(state, Timestamp::UNIX_EPOCH);
+            assert_eq!(summary(&action), expected, "{first} {second}");
         }
     }
 
@@ -392,25 +445,50 @@ mod tests {
     fn content_gets_one_volume_within_the_quota() {
         let (new, deleted) = ("volume=null", "content:metadata:deletionTimestamp=t");
         let by_class = |class: &str| format!("quota:{class}.storageclass.storage.k8s.io/requests.storage=1Gi");
+        let exceeded = |resource: &str| {
+            format!(
+                "error: exceeded quota: the snapshots of this namespace are limited by {resource}=1Gi. Delete one, or set a quota for {COUNT_QUOTA}"
+            )
+        };
         for (first, second, expected) in [
-            (new, "", "/v/snapshot-3"),
-            (new, "content:status:snapshotHandle=snapshot-3", "is missing"),
-            (new, "content:spec:volumeSnapshotRef:namespace=b", "was deleted"),
-            (new, "quota:requests.storage=2Gi", "WriteVolume"),
-            (new, "quota:requests.storage=1Gi", "exceeded quota"),
+            (new, "", "write /v/snapshot-3"),
+            (
+                new,
+                "content:status:snapshotHandle=snapshot-3",
+                "error: PersistentVolume snapshot-3 is missing or holds no snapshot",
+            ),
+            (
+                new,
+                "content:spec:volumeSnapshotRef:namespace=b",
+                "error: the source was deleted before it was copied",
+            ),
+            (new, "quota:requests.storage=2Gi", "write /v/snapshot-3"),
+            (new, "quota:requests.storage=1Gi", &exceeded("requests.storage")),
             (
                 new,
                 &format!("quota:requests.storage=1Gi quota:{COUNT_QUOTA}=1k"),
-                "WriteVolume",
+                "write /v/snapshot-3",
             ),
-            (new, &by_class("standard"), "exceeded quota"),
-            (new, &by_class("other"), "WriteVolume"),
-            ("", "", "Bool(false)"),
-            ("", "volume:keelson.dev/copied-at=2026-01-01T00:00:00Z", "Bool(true)"),
-            ("", "volume:keelson.dev/copy-error=full", "full"),
-            (deleted, "", "Nothing"),
-            (deleted, "snapshot=null", copy::DISCARD),
-            (deleted, "snapshot=null content:spec:deletionPolicy=Retain", "Array []"),
+            (
+                new,
+                &by_class("standard"),
+                &exceeded("standard.storageclass.storage.k8s.io/requests.storage"),
+            ),
+            (new, &by_class("other"), "write /v/snapshot-3"),
+            ("", "", "ready: false, size: 1073741824"),
+            (
+                "",
+                "volume:keelson.dev/copied-at=2026-01-01T00:00:00Z",
+                "ready: true, size: 1073741824",
+            ),
+            ("", "volume:keelson.dev/copy-error=full", "error: full"),
+            (deleted, "", "nothing"),
+            (deleted, "snapshot=null", "discard /v/snapshot-3"),
+            (
+                deleted,
+                "snapshot=null content:spec:deletionPolicy=Retain",
+                "finalizers: []",
+            ),
         ] {
             let world = world(&format!("{first} {second}"));
             let mut volume = copy::snapshot_volume("snapshot-3", "c", &source(), Some(&node())).unwrap();
@@ -432,8 +510,8 @@ mod tests {
                     .into()],
                 copies: std::slice::from_ref(&volume),
             };
-            let action = format!("{:?}", content(state, Timestamp::UNIX_EPOCH));
-            assert!(action.contains(expected), "{first} {second}: {action}");
+            let action = content(state, Timestamp::UNIX_EPOCH);
+            assert_eq!(summary(&action), expected, "{first} {second}");
         }
     }
 
