@@ -170,6 +170,7 @@ fn volumes_are_backed_up_and_restored() {
     restore_in_place(fixture, &original);
     hooks_that_fail_or_are_interrupted(fixture);
     faults_of_the_repository(fixture);
+    missing_data(fixture, &original);
     lost_node(fixture, &original);
     deleted_claim(fixture, &original);
 }
@@ -181,7 +182,7 @@ fn first_backup(fixture: &Fixture) -> String {
     fixture.in_pod("echo first > /dev/disk");
     let original = shell(&path, DESCRIBE);
     assert!(original.contains("\nsparse\n"), "{original}");
-    fixture.assert_fails(&format!("restore {DATA} --yes"), "no such backup");
+    fixture.assert_fails(&format!("restore {DATA} --yes"), "has no backups");
     fixture.volume(&format!("backup {DATA}"));
     fixture.volume(&format!("backup {DISK}"));
     assert_eq!(fixture.in_pod("cat /data/hook"), "after\n");
@@ -375,6 +376,21 @@ fn faults_of_the_repository(fixture: &Fixture) {
     assert_eq!(fixture.in_pod("cat /data/precious; rm /data/precious"), "precious\n");
     fs::write(&largest, intact).expect("repair the pack");
     fixture.volume(&format!("verify {DATA}"));
+}
+
+/// As on a node that was installed again under its old name.
+fn missing_data(fixture: &Fixture, original: &str) {
+    let path = fixture.path_of(DATA);
+    fs::remove_dir_all(&path).expect("remove the volume");
+    fixture.kubectl("delete pod app-0");
+    eventually("the pod waits", || fixture.kubectl("get events").contains("is missing"));
+    eventually("the loss is reported", || {
+        fixture.volume("list").contains("data missing")
+    });
+    let output = fixture.volume("restore --lost --yes");
+    assert!(!output.contains("deletes") && !output.contains(DISK), "{output}");
+    fixture.wait_for_pod("node-1");
+    assert_eq!(shell(&path, DESCRIBE), original);
 }
 
 fn lost_node(fixture: &Fixture, original: &str) {

@@ -39,7 +39,14 @@ impl NodeVolumes {
             })
             .await?
             {
-                self.create_if_new(pod, claim, volume, &own).await?;
+                let created = self.create_if_new(pod, claim, volume, &own).await;
+                if matches!(created, Err(VolumeError::Lost { .. })) {
+                    // A pod that waits for lost data must not hold up its restore.
+                    self.in_use_by_pod
+                        .lock()
+                        .remove(&(pod.uid().to_owned(), own.path.clone()));
+                }
+                created?;
             }
             if own.is_device {
                 let pod_dir = self.pod_directory(pod.uid());

@@ -49,7 +49,7 @@ pub struct CompletedBackup {
     pub time: Timestamp,
     /// The ID of the restic snapshot.
     pub snapshot: String,
-    /// The size of the volume's files.
+    /// The space that the volume's files take on disk.
     pub bytes: u64,
     /// The repository's URL.
     pub repository: String,

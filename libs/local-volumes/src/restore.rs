@@ -18,7 +18,7 @@ pub struct RestoreRequest {
     /// The ID of the restic snapshot.
     pub snapshot: String,
     pub taken_at: Timestamp,
-    /// The size of the snapshot's files.
+    /// The space that the snapshot's files took on disk.
     pub bytes: u64,
     #[serde(default)]
     pub existing_data: ExistingData,

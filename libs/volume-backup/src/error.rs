@@ -26,7 +26,7 @@ impl ResticError {
     /// `stderr` is that of a failed call.
     pub(crate) fn from_output(stderr: &str) -> Self {
         let mentions = |phrases: &[&str]| phrases.iter().any(|phrase| stderr.contains(phrase));
-        let cannot_open = mentions(&["unable to open config file"]);
+        let cannot_open = mentions(&["unable to open config file", "config cannot be loaded"]);
         if cannot_open && mentions(&["no such file or directory", "The specified key does not exist"]) {
             return Self::NoRepository;
         }

@@ -140,7 +140,8 @@ pub(super) async fn finish_hooks(job: &Job, claim: &ObjectReference) -> anyhow::
 fn upload(job: &Job, request: &BackupRequest, restic: &Restic, time: Timestamp) -> anyhow::Result<CompletedBackup> {
     let previous = request.previous_in(restic);
     let is_full_read = schedule::needs_full_read(previous, time);
-    let tags = describe(job, &request.volume).tags();
+    let description = describe(job, &request.volume);
+    let tags = description.tags();
     let command = || {
         // Every file of the copy is new, so only its size and modification time can show that it is unchanged.
         let mut command = restic.command(&["backup", "--json", "--host=keelson", "--ignore-inode", "--ignore-ctime"]);
@@ -171,11 +172,11 @@ fn upload(job: &Job, request: &BackupRequest, restic: &Restic, time: Timestamp) 
             read_messages(output, |progress| job.set_progress(progress))
         })
     })?;
-    let (snapshot, bytes) = summary.context("restic reported no snapshot")?;
+    let snapshot = summary.context("restic reported no snapshot")?;
     Ok(CompletedBackup {
         time,
         snapshot,
-        bytes,
+        bytes: description.used_bytes,
         repository: restic.url().to_owned(),
         last_full_read: previous
             .filter(|_| !is_full_read)
@@ -207,12 +208,11 @@ enum BackupMessage {
     },
     Summary {
         snapshot_id: String,
-        total_bytes_processed: u64,
     },
 }
 
-/// Returns the snapshot's ID and size.
-fn read_messages(output: impl Read, on_progress: impl Fn(Progress)) -> io::Result<Option<(String, u64)>> {
+/// Returns the snapshot's ID.
+fn read_messages(output: impl Read, on_progress: impl Fn(Progress)) -> io::Result<Option<String>> {
     let mut summary = None;
     for line in BufReader::new(output).split(b'\n') {
         match serde_json::from_slice(&line?) {
@@ -223,10 +223,7 @@ fn read_messages(output: impl Read, on_progress: impl Fn(Progress)) -> io::Resul
                 done_bytes: bytes_done,
                 total_bytes,
             }),
-            Ok(BackupMessage::Summary {
-                snapshot_id,
-                total_bytes_processed,
-            }) => summary = Some((snapshot_id, total_bytes_processed)),
+            Ok(BackupMessage::Summary { snapshot_id }) => summary = Some(snapshot_id),
             Err(_) => (),
         }
     }

@@ -24,6 +24,8 @@ pub(super) fn data(snapshot: &Snapshot, findings: &mut Findings) {
             }
         } else if let Some(restore) = &volume.state.restore {
             findings.add(volume.restoring(restore));
+        } else if volume.state.is_data_missing() {
+            findings.add(volume.data_missing());
         } else if let Some(problem) = volume
             .state
             .running_move
@@ -31,8 +33,6 @@ pub(super) fn data(snapshot: &Snapshot, findings: &mut Findings) {
             .and_then(|running| volume.moving(running))
         {
             findings.add(problem);
-        } else if volume.state.is_data_missing() {
-            findings.add(volume.data_missing());
         }
     }
 }
@@ -208,7 +208,7 @@ impl LocalVolume<'_> {
                     .critical_if(true)
                     .detail(single_line(error))
                     .remedy(format!(
-                        "A restore may fail too. Correct what the message names, then run {command}."
+                        "A restore may fail too. Correct what the message names, or move a damaged repository aside and take a new backup. Then run {command}."
                     )),
             );
         }

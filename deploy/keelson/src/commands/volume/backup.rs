@@ -140,6 +140,10 @@ fn list_points(repositories: &Repositories, volumes: &[LocalVolume], claim: &Cla
     let current = current.map(|volume| &volume.repository);
     let points = repositories.points_of(claim, current)?;
     if points.is_empty() {
+        ensure!(
+            current.is_some(),
+            "{claim} has neither a local volume nor backups; `keelson volume backups` lists all that have"
+        );
         output::line(format_args!("{claim} has no backups"));
     } else if !report::is_json() {
         output::line(format_args!("{:<9} {:<21} {:<16} SIZE", "BACKUP", "TIME", "AGE"));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use jiff::Timestamp;
 use local_volumes::JsonAnnotation as _;
-use local_volumes::backup::Verification;
+use local_volumes::backup::{BackupStatus, Verification};
 use volume_backup::{Restic, ResticError, TRANSFER_STALL_LIMIT, process};
 
 use super::claims::{ClaimName, LocalVolume};
@@ -31,7 +31,13 @@ pub(super) fn run(api: &ApiClient, claim: &str) -> Result<()> {
     let volume = block_on(LocalVolume::of_claim(api, &claim))??;
     let repository = Repositories::of_cluster(api)?.open(&volume.repository)?;
     output::line(format_args!("{claim}: reading {}", repository.restic.url()));
+    let has_backup = volume
+        .annotation::<BackupStatus>()
+        .is_some_and(|status| status.last_good.is_some());
     let outcome = match check(&repository.restic, Depth::AllData) {
+        Err(ResticError::NoRepository) if has_backup => bail!(
+            "the repository has disappeared with its backups; put it back, or start a new one with `keelson volume backup {claim}`"
+        ),
         Err(ResticError::NoRepository) => {
             bail!("{claim} has no backups; take one with `keelson volume backup {claim}`")
         }

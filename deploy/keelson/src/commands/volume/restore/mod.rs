@@ -32,7 +32,7 @@ pub struct RestoreArguments {
     #[arg(long, value_name = "ID", conflicts_with = "before")]
     backup: Option<String>,
     /// Use the newest backup up to this time, such as 2026-03-01T09:00:00Z.
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: Option<Timestamp>,
     /// Restore into a new claim with this name, as NAMESPACE/NAME or NAME in the same namespace.
     #[arg(long = "as", value_name = "CLAIM")]
@@ -46,6 +46,11 @@ pub struct RestoreArguments {
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
+}
+
+fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
+    text.parse()
+        .map_err(|_| "expected a time with a zone, such as 2026-03-01T09:00:00Z")
 }
 
 pub(super) fn run(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
@@ -108,6 +113,10 @@ impl Planner<'_> {
         let volume = self.bound_volume(source);
         let own = volume.map(|volume| &volume.repository);
         let points = self.repositories.points_of(source, own)?;
+        ensure!(
+            !points.is_empty(),
+            "{source} has no backups; see `keelson volume backups`"
+        );
         let point = plan::choose_point(&points, own, self.choice(), Timestamp::now())
             .with_context(|| format!("{source} has no such backup; see `keelson volume backups {source}`"))?;
         if own == Some(&point.repository) && points.iter().any(|other| other.repository != point.repository) {
@@ -167,7 +176,8 @@ impl Planner<'_> {
         if points.is_empty() && is_node_ready && pending.is_none() && !self.was_used(volume)? {
             return Ok(None);
         }
-        let point = plan::choose_point(&points, None, choice, Timestamp::now()).context("it has no such backup")?;
+        let point = plan::choose_point(&points, None, choice, Timestamp::now())
+            .context("it has no backup, or none that is old enough")?;
         self.in_place(volume, point).map(Some)
     }
 

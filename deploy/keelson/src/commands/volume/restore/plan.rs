@@ -145,7 +145,7 @@ impl Restore {
         )];
         match &self.target {
             Target::New { .. } => lines.push(format!(
-                "creates the claim, with {} of StorageClass {}",
+                "creates the claim, with {} of StorageClass {}, and without labels or annotations",
                 format::size(self.point.volume.capacity_bytes),
                 self.point.volume.class
             )),
