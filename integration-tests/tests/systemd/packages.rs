@@ -159,7 +159,10 @@ fn packages_are_upgraded_under_load() {
     let machine = versions.boot("pack");
 
     eprintln!("--- an installed package starts nothing");
-    shell(&machine, "apt-get install --yes /keelson/old/*.deb");
+    shell(
+        &machine,
+        "apt-get install --yes --no-install-recommends /keelson/old/*.deb",
+    );
     for daemon in DAEMONS {
         assert_eq!(machine.property(daemon, "ActiveState"), "inactive", "{daemon}");
         assert_eq!(machine.property(daemon, "UnitFileState"), "disabled", "{daemon}");
