@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result};
 use api::{Object as _, ObjectKey};
 
+use super::claims::ClaimName;
 use crate::cluster::api::ApiClient;
 use crate::cluster::volume_move::{self, ClusterObjects, MoveOptions};
 use crate::system::{block_on, output};
@@ -34,7 +35,7 @@ pub(super) fn run(api: &ApiClient, arguments: &MoveArguments) -> Result<()> {
         let objects = ClusterObjects::read(api).await?;
         let mut volumes = Vec::new();
         for claim in &arguments.claims {
-            let (namespace, name) = claim.split_once('/').unwrap_or((&api.namespace, claim));
+            let ClaimName { namespace, name } = ClaimName::parse(claim, &api.namespace)?;
             let key = ObjectKey::new(namespace, name);
             let volume = objects.volume_of(&key).with_context(|| {
                 format!("PersistentVolumeClaim {key} does not exist or has no volume; see `kubectl get pvc -A`")
