@@ -42,6 +42,7 @@ pub enum DefaultObjects {
 #[command(
     name = "kube-apiserver",
     version = api::features::version(),
+    disable_help_subcommand = true,
     about = "The Kubernetes API over REST and gRPC, and the replicated store behind it."
 )]
 pub struct Options {
@@ -57,6 +58,9 @@ pub struct Options {
     /// Feature gates.
     #[command(flatten)]
     pub features: daemon::feature_gates::FeatureOptions,
+    /// Runs instead of the server.
+    #[command(subcommand)]
+    pub command: Option<crate::migration::MigrationCommand>,
 }
 
 /// Settings available as flags or in the file. Precedence: flag, file, default.

@@ -42,6 +42,7 @@ mod flow_schemas;
 mod gateway_api;
 mod health;
 mod housekeeping;
+pub mod migration;
 mod peer_refresh;
 mod reviews;
 mod server_leases;

@@ -14,6 +14,9 @@ fn main() -> ExitCode {
     let log = options.log.clone();
     daemon::cli::run("kube-apiserver", &log, |shutdown| async move {
         options.features.install()?;
+        if let Some(command) = &options.command {
+            return kube_apiserver::migration::run(command, &options.settings);
+        }
         allocator::purge_periodically()?;
         let config = Config::load(&options)?;
         let listener = daemon::cli::listen(config.listen)?;

@@ -121,17 +121,20 @@ impl GatedFields {
     }
 
     pub(crate) fn drop_disabled(&self, new: &mut Value, old: Option<&Value>) {
-        let mut unwanted = Vec::new();
-        self.find_disabled(new, &mut unwanted);
+        let mut unwanted = self.disabled_gates(new);
         if unwanted.is_empty() {
             return;
         }
-        let mut in_use = Vec::new();
-        if let Some(old) = old {
-            self.find_disabled(old, &mut in_use);
-        }
+        let in_use = old.map(|old| self.disabled_gates(old)).unwrap_or_default();
         unwanted.retain(|gate| !in_use.contains(gate));
         self.remove(new, &unwanted);
+    }
+
+    /// The gates that are off although the object has one of their fields.
+    pub(crate) fn disabled_gates(&self, object: &Value) -> Vec<Feature> {
+        let mut found = Vec::new();
+        self.find_disabled(object, &mut found);
+        found
     }
 
     fn find_disabled(&self, object: &Value, found: &mut Vec<Feature>) {

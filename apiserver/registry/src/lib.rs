@@ -33,6 +33,7 @@ pub mod decode;
 mod delete;
 mod evict;
 mod gated_fields;
+pub mod import;
 pub mod large_objects;
 pub mod memory;
 mod partial;

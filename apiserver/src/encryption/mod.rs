@@ -77,6 +77,14 @@ pub trait KeyProvider: std::fmt::Debug + Send + Sync {
     ///
     /// The provider's error message.
     fn wrap(&self, key: &[u8]) -> Result<WrappedKey, String>;
+    /// Encrypts the value of an etcd key as upstream's provider of this kind does, without the header.
+    ///
+    /// # Errors
+    ///
+    /// If this provider cannot.
+    fn encrypt_for_etcd(&self, _key: &str, _value: &[u8]) -> Result<Vec<u8>, String> {
+        Err(format!("the provider {} is not supported", self.kind()))
+    }
     /// Decrypts a data key that this provider wrapped.
     ///
     /// # Errors

@@ -70,12 +70,16 @@ impl KeyProvider for AesGcm {
     }
 
     fn wrap(&self, key: &[u8]) -> Result<WrappedKey, String> {
+        Ok(wrapped(self, self.encrypt_for_etcd("", key)?))
+    }
+
+    fn encrypt_for_etcd(&self, key: &str, value: &[u8]) -> Result<Vec<u8>, String> {
         let nonce: [u8; GCM_NONCE] = random()?;
-        let mut body = key.to_vec();
+        let mut body = value.to_vec();
         self.key
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut body)
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(key), &mut body)
             .map_err(|_| WRONG_KEY)?;
-        Ok(wrapped(self, [&nonce[..], &body].concat()))
+        Ok([&nonce[..], &body].concat())
     }
 
     fn unwrap(&self, wrapped: &WrappedKey) -> Result<Vec<u8>, String> {
@@ -132,6 +136,10 @@ impl KeyProvider for AesCbc {
         Ok(wrapped(self, [&start[..], &body.map_err(|_| WRONG_KEY)?].concat()))
     }
 
+    fn encrypt_for_etcd(&self, _key: &str, value: &[u8]) -> Result<Vec<u8>, String> {
+        Ok(self.wrap(value)?.key)
+    }
+
     fn unwrap(&self, wrapped: &WrappedKey) -> Result<Vec<u8>, String> {
         let (start, body) = wrapped.key.split_first_chunk::<CBC_IV_LEN>().ok_or(WRONG_KEY)?;
         let secret = &self.secret;
@@ -183,6 +191,10 @@ impl KeyProvider for SecretBox {
             .encrypt(&BoxNonce::from(nonce), key)
             .map_err(|_| WRONG_KEY)?;
         Ok(wrapped(self, [&nonce[..], &body].concat()))
+    }
+
+    fn encrypt_for_etcd(&self, _key: &str, value: &[u8]) -> Result<Vec<u8>, String> {
+        Ok(self.wrap(value)?.key)
     }
 
     fn unwrap(&self, wrapped: &WrappedKey) -> Result<Vec<u8>, String> {

@@ -14,6 +14,7 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("ingress check", &["objects"]),
     ("local status", &["daemons", "nodes"]),
     ("member list", &["members"]),
+    ("migrate check", &["errors", "warnings", "restarts", "drains"]),
     ("pki show", &["certificates"]),
     ("preflight", &["errors", "warnings"]),
     ("status", &["units", "members", "nodes", "warnings"]),

@@ -49,6 +49,9 @@ enum Command {
     Config(commands::config::ConfigCommand),
     /// Install, join, reconfigure and upgrade the hosts of a cluster configuration over SSH.
     Apply(apply::ApplyArguments),
+    /// Move a running kubeadm cluster to Keelson, and back, while its containers keep running.
+    #[command(subcommand)]
+    Migrate(commands::migrate::MigrateCommand),
     /// Add, reboot and remove nodes. Run on a control plane node.
     #[command(subcommand)]
     Node(setup::NodeCommand),
@@ -111,6 +114,7 @@ fn main() -> ExitCode {
         Command::Init(arguments) => setup::init(&arguments).inspect(|()| kubectl::suggest_if_missing()),
         Command::Config(command) => commands::config::run(&command),
         Command::Apply(arguments) => apply::apply(&arguments),
+        Command::Migrate(command) => commands::migrate::run(&command),
         Command::Node(command) => setup::node(&command),
         Command::Fencing(command) => commands::fencing::run(&command),
         Command::Backup(arguments) => backup::run(arguments),

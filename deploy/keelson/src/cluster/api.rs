@@ -97,6 +97,13 @@ impl ApiClient {
         Self::from_config(servers, config)
     }
 
+    /// Verifies the servers' certificates for this name, instead of for their addresses.
+    pub fn with_server_name(self, name: &str) -> Result<Self> {
+        let mut config = self.transport.config.clone();
+        config.tls_server_name = Some(name.to_owned());
+        Self::from_config(self.servers, config)
+    }
+
     /// A client without credentials that skips certificate verification. The caller must verify the responses.
     pub fn unverified(server: &str) -> Result<Self> {
         let mut config = kube::Config::new(Uri::default());

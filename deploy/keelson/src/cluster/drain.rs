@@ -16,9 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub fn is_evictable(pod: &Value) -> bool {
     !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
         && controller(pod).is_none_or(|owner| owner["kind"] != "DaemonSet")
-        && pod["metadata"]["annotations"]
-            .get("kubernetes.io/config.mirror")
-            .is_none()
+        && !super::workloads::is_static(pod)
 }
 
 /// Evicts the selected pods of a cordoned node, as their disruption budgets allow, and waits until they are gone.

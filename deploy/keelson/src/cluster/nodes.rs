@@ -12,7 +12,7 @@ use super::api::ApiClient;
 
 /// Where running API servers publish their addresses.
 pub const API_ENDPOINTS_PATH: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
-const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
+pub const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterNode {

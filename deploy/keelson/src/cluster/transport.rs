@@ -36,6 +36,7 @@ pub struct Transport {
     /// Accepts any daemon of the cluster.
     pub daemons: HttpsConnector<HttpConnector>,
     pub has_certificate: bool,
+    pub config: kube::Config,
     authorization: Option<AuthLayer>,
     impersonation: ExtraHeadersLayer,
 }
@@ -73,6 +74,7 @@ impl Transport {
             daemons: connector(daemon_tls, None),
             authorization,
             impersonation: config.extra_headers_layer()?,
+            config,
         })
     }
 

@@ -39,7 +39,7 @@ impl WorkloadsFlag {
             .collect()
     }
 
-    fn ignores(&self, pod: &Value) -> bool {
+    pub fn ignores(&self, pod: &Value) -> bool {
         self.ignore_namespace
             .iter()
             .any(|name| pod["metadata"]["namespace"] == *name)
@@ -56,6 +56,11 @@ pub fn key(object: &Value) -> String {
     ["namespace", "name"]
         .map(|field| object["metadata"][field].as_str().unwrap_or_default())
         .join("/")
+}
+
+/// Whether it is the mirror of a static pod.
+pub fn is_static(pod: &Value) -> bool {
+    !pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_null()
 }
 
 pub fn controller(pod: &Value) -> Option<&Value> {

@@ -12,6 +12,7 @@ pub mod init_config;
 pub mod kubectl;
 pub mod manifests;
 pub mod member;
+pub mod migrate;
 pub mod pki;
 pub mod reboot;
 pub mod reset;

@@ -18,14 +18,13 @@ use crate::node::{CLUSTER_DIR, agent, containerd, files};
 use crate::pki;
 use crate::system::containerd_config::PAUSE_IMAGE;
 use crate::system::{block_on, host, output, runtime};
-use wipe::wipe;
+pub(super) use wipe::wipe;
 
 /// The kubelet's pod cgroup, with the cgroupfs and systemd drivers.
 const PODS_CGROUP: &str = "kubepods";
 const PODS_SLICE: &str = "kubepods.slice";
-const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 /// Volume data, which outlives pods and the cluster.
-const VOLUMES_DIR: &str = "/var/lib/keelson/volumes";
+pub(super) const VOLUMES_DIR: &str = "/var/lib/keelson/volumes";
 /// Exists until the reset is complete, because the leftovers of an interrupted reset could look like another
 /// installation.
 const RESET_MARKER: &str = "/var/lib/keelson/reset";
@@ -33,9 +32,12 @@ const RESET_MARKER: &str = "/var/lib/keelson/reset";
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
 /// Files and directories that are removed entirely.
-const OWNED_PATHS: [&str; 31] = [
+const OWNED_PATHS: [&str; 34] = [
+    super::migrate::STATE_DIR,
+    super::migrate::CREDENTIALS_DROP_IN,
     // After a restore, it would make systemd catch up on a backup at once.
     "/var/lib/systemd/timers/stamp-keelson-backup.timer",
+    "/var/lib/systemd/timers/stamp-keelson-renew.timer",
     "/etc/containerd/config.toml.before-registries",
     crate::node::library_updates::NEEDRESTART_FILE,
     super::manifests::PAUSED_FILE,
@@ -169,7 +171,7 @@ fn is_keelson_installed(found: &HostState, root: &Path) -> bool {
 }
 
 /// Removes this node from the Raft group, while it can still vote for the change.
-fn leave_raft_group(found: &HostState) -> Result<()> {
+pub(super) fn leave_raft_group(found: &HostState) -> Result<()> {
     let Some(machine) = found.machine.as_ref().filter(|machine| machine.raft_id.is_some()) else {
         return Ok(());
     };
@@ -207,16 +209,20 @@ fn confirm(found: &HostState) -> Result<()> {
     output::confirm()
 }
 
-/// The Keelson files that exist.
-fn own_files(root: &Path) -> Vec<PathBuf> {
-    let below = |path: &str| root.join(path.trim_start_matches('/'));
+/// The files and directories that only Keelson uses, on a host without another Kubernetes.
+pub(super) fn own_paths() -> impl Iterator<Item = String> {
     let of_daemons = UNITS.iter().flat_map(|(name, _)| {
         [
             format!("{CONFIG_DIR}/{name}.env"),
             format!("/etc/systemd/system/{name}.service"),
         ]
     });
-    let all = of_daemons.map(|path| below(&path)).chain(OWNED_PATHS.map(below));
+    of_daemons.chain(OWNED_PATHS.map(String::from))
+}
+
+/// Those that exist.
+fn own_files(root: &Path) -> Vec<PathBuf> {
+    let all = own_paths().map(|path| root.join(path.trim_start_matches('/')));
     all.filter(|path| path.symlink_metadata().is_ok()).collect()
 }
 
@@ -227,16 +233,12 @@ fn stop_units() -> Result<()> {
     // The agent goes first, because it restarts daemons.
     let daemons = [agent::UNIT.to_owned()].into_iter().chain(daemons);
     let others = [super::backup::SERVICE, "keelson-manifests.path"].map(String::from);
-    for unit in daemons.chain(timers).chain(others) {
-        if host::run("systemctl", &["cat", &unit]).is_ok() {
-            host::run("systemctl", &["disable", "--quiet", "--now", &unit])?;
-        }
-    }
-    Ok(())
+    let units = Vec::from_iter(daemons.chain(timers).chain(others));
+    crate::node::units::disable(&Vec::from_iter(units.iter().map(String::as_str)))
 }
 
 fn remove_pods() -> Result<()> {
-    let socket = Path::new(CONTAINERD_SOCKET);
+    let socket = Path::new(containerd::SOCKET);
     if !socket.exists() {
         return Ok(());
     }
@@ -252,7 +254,7 @@ fn remove_pods() -> Result<()> {
     cgroups.remove(PODS_SLICE)
 }
 
-fn clean_kernel() -> Result<()> {
+pub(super) fn clean_kernel() -> Result<()> {
     let configuration = Path::new(CONFIG_DIR).join("kube-proxy.yaml");
     if !configuration.exists() {
         return Ok(());
@@ -262,7 +264,7 @@ fn clean_kernel() -> Result<()> {
     host::run(&proxy.to_string_lossy(), &["--cleanup", &configuration]).map(drop)
 }
 
-fn restore_runtime(root: &Path) -> Result<()> {
+pub(super) fn restore_runtime(root: &Path) -> Result<()> {
     if containerd::restore(root)? {
         host::run("systemctl", &["restart", "containerd"])?;
     }
@@ -270,7 +272,7 @@ fn restore_runtime(root: &Path) -> Result<()> {
 }
 
 /// Users created by a package are left to the package manager.
-fn remove_users() -> Result<()> {
+pub(super) fn remove_users() -> Result<()> {
     if Path::new("/usr/lib/sysusers.d/keelson.conf").exists() {
         return Ok(());
     }

@@ -65,6 +65,7 @@ pub fn status() -> Result<()> {
         problem_count += super::manifests::report_status();
     }
     problem_count += crate::node::agent::report_status();
+    problem_count += super::migrate::report_status();
     problem_count += report_certificates(OffsetDateTime::now_utc())?;
     let mut warnings = preflight::warnings(machine.raft_id.is_some())?;
     warnings.extend(library_updates::pending_restart());
@@ -455,7 +456,7 @@ async fn report_nodes(node_list: &NodeList, cluster_nodes: &[ClusterNode]) -> us
 
 /// Reports this node's next certificate to expire.
 fn report_certificates(now: OffsetDateTime) -> Result<usize> {
-    let all = pki::list(&Path::new(CONFIG_DIR).join("pki"))?;
+    let all = crate::node::renewal::own_certificates(&Path::new(CONFIG_DIR).join("pki"))?;
     let Some((path, first)) = all.iter().min_by_key(|(_, certificate)| certificate.not_after) else {
         return Ok(0);
     };

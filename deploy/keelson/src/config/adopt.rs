@@ -18,13 +18,32 @@ pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
         let text = read(&path)?.unwrap_or_default();
         Ok(move |flag: &str| arguments::get(&text, &variable, flag))
     };
-    let yaml = |path: &str| -> Result<Value> {
-        let text = read(path)?.unwrap_or_else(|| "{}".into());
-        serde_saphyr::from_str(&text).with_context(|| format!("cannot parse {path}"))
+    let settings = DaemonSettings {
+        api_server: &flags(API_SERVER)?,
+        controller_manager: &flags(CONTROLLER_MANAGER)?,
+        kubelet: &read_yaml(read, Document::Kubelet.path())?,
+        proxy: &read_yaml(read, Document::Proxy.path())?,
     };
-    let (server, manager) = (flags(API_SERVER)?, flags(CONTROLLER_MANAGER)?);
-    let (kubelet, proxy) = (yaml(Document::Kubelet.path())?, yaml(Document::Proxy.path())?);
-    let proxy = &proxy["nodeNetwork"];
+    from_settings(&settings, read)
+}
+
+/// The flags and files of a control plane node's daemons.
+pub struct DaemonSettings<'a> {
+    pub api_server: &'a dyn Fn(&str) -> Option<String>,
+    pub controller_manager: &'a dyn Fn(&str) -> Option<String>,
+    pub kubelet: &'a Value,
+    pub proxy: &'a Value,
+}
+
+pub fn read_yaml(read: ReadFile<'_>, path: &str) -> Result<Value> {
+    let text = read(path)?.unwrap_or_else(|| "{}".into());
+    serde_saphyr::from_str(&text).with_context(|| format!("cannot parse {path}"))
+}
+
+/// `read` returns the files that the API server's flags name.
+pub fn from_settings(settings: &DaemonSettings<'_>, read: ReadFile<'_>) -> Result<ClusterConfig> {
+    let (server, manager, kubelet) = (settings.api_server, settings.controller_manager, settings.kubelet);
+    let proxy = &settings.proxy["nodeNetwork"];
     let text = |value: &Value| value.as_str().map(String::from);
 
     let mut config = ClusterConfig::default();
@@ -72,7 +91,7 @@ pub fn adopt(read: ReadFile<'_>) -> Result<ClusterConfig> {
         && read(&policy)?.is_some()
     {
         let mut audit = Audit {
-            policy: Some(yaml(&policy)?),
+            policy: Some(read_yaml(read, &policy)?),
             log_path,
             max_age: 0,
             max_backups: 0,

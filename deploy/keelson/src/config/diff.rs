@@ -31,6 +31,10 @@ pub fn losses(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
     let loses_virtual_address = old.api.virtual_address.is_some() && old.api.virtual_address != new.api.virtual_address;
     let mut cases = vec![
         (
+            !was.pod_network && is.pod_network,
+            "new pods can get the addresses of the previous network's pods, until their node has rebooted",
+        ),
+        (
             was.dns && !is.dns,
             "the Service kube-dns is deleted, and pods cannot resolve names until you install another DNS server",
         ),

@@ -3,7 +3,7 @@
 use schemars::Schema;
 use serde_json::json;
 
-use super::daemons::{SCHEDULER, UNITS, unit_flags};
+use super::daemons::{PROXY, SCHEDULER, UNITS, unit_flags};
 use super::render::{FlagValue, NodeFiles};
 use super::rules::Problems;
 use super::{ClusterConfig, OIDC_FLAGS};
@@ -58,6 +58,10 @@ pub(super) fn schema(schema: &mut Schema) {
 }
 
 fn refusal(daemon: &str, flag: &str) -> Option<String> {
+    // Only Prometheus uses this port, and upstream's kube-proxy may have it.
+    if (daemon, flag) == (PROXY, "--secure-port") {
+        return None;
+    }
     if IDENTITY_FLAGS.contains(&flag) || unit_flags(daemon).any(|(name, _)| name == flag) {
         return Some("keelson sets this flag itself; remove it".into());
     }

@@ -539,7 +539,7 @@ pub const ACME_KEYS: [(&str, &str); 6] = [
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Components {
-    /// CNI configuration, routes and masquerading. Immutable.
+    /// CNI configuration, routes and masquerading. It cannot be turned off later.
     pub pod_network: bool,
     /// Cluster IPs and node ports.
     pub service_proxy: bool,

@@ -265,7 +265,7 @@ fn hosts(config: &ClusterConfig, problems: &mut Problems) {
 /// What a running cluster cannot change.
 pub fn check_change(old: &ClusterConfig, new: &ClusterConfig) -> Vec<Problem> {
     const NODE_CIDRS: &str = "a node's pod CIDR is permanent";
-    let immutable: [(&str, fn(&ClusterConfig) -> Value, &str); 8] = [
+    let immutable: [(&str, fn(&ClusterConfig) -> Value, &str); 7] = [
         ("network.podCIDRs", |config| json!(config.network.pod_cidrs), NODE_CIDRS),
         (
             "network.nodeMaskSizeIPv4",
@@ -297,11 +297,6 @@ pub fn check_change(old: &ClusterConfig, new: &ClusterConfig) -> Vec<Problem> {
             |config| json!(config.api.service_account_issuer),
             "all service account tokens would become invalid",
         ),
-        (
-            "components.podNetwork",
-            |config| json!(config.components.pod_network),
-            "running pods would lose their network",
-        ),
     ];
     let mut problems = Problems::default();
     for (key, read, reason) in immutable {
@@ -315,6 +310,11 @@ pub fn check_change(old: &ClusterConfig, new: &ClusterConfig) -> Vec<Problem> {
             format!("cannot change on a running cluster, because {reason}; {kept}"),
         );
     }
+    problems.require(
+        new.components.pod_network || !old.components.pod_network,
+        "components.podNetwork",
+        "cannot be turned off on a running cluster, because running pods would lose their network; keep true",
+    );
     let [before, after] =
         [old, new].map(|config| formats::port_range(&config.network.node_port_range).unwrap_or_default());
     problems.require(

@@ -148,6 +148,7 @@ fn running_cluster_refuses_immutable_changes() {
             "{body}"
         );
     }
+    assert!(load(HEADER, Some(&config("components: {podNetwork: false}"))).is_ok());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Work on several hosts over SSH, for `apply`, `upgrade`, `image load` and `pki rotate-ca`.
+//! Work on several hosts over SSH, for `apply`, `upgrade`, `migrate`, `image load` and `pki rotate-ca`.
 
 pub mod facts;
 pub mod payload;

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use super::remote::{Remote, STAGE_DIR};
 use super::ssh::quote;
@@ -14,7 +14,7 @@ use crate::release::contents::ReleaseFiles;
 use crate::release::package::{PackageFileName, PackageFormat};
 use crate::release::platform::{self, Platform};
 use crate::release::signature::{CHECKSUMS, SIGNATURE, sha256};
-use crate::release::source::{self, KEY_FILE, Verification};
+use crate::release::source::{self, KEY_FILE, Verification, VerificationFlags};
 
 pub struct Payload {
     platform: Platform,
@@ -58,7 +58,30 @@ pub fn prepare(
     Ok(payloads)
 }
 
+/// [`prepare`] for the value of `--release`.
+pub fn prepare_named(
+    source: &Path,
+    platforms: &[Platform],
+    flags: &VerificationFlags,
+    work: &Path,
+) -> Result<BTreeMap<Platform, Payload>> {
+    // Whether an unsigned local build is acceptable is for each host's key to decide, not the workstation's.
+    let is_published = source::is_url(&source.to_string_lossy()) || source::is_release_directory(source);
+    let default = if is_published {
+        Verification::configured()
+    } else {
+        Verification::NoKey
+    };
+    prepare(&[source.to_owned()], platforms, &flags.or(default), work)
+}
+
 impl Payload {
+    /// The checksum of one of its binaries.
+    pub fn checksum(&self, name: &str) -> Result<String> {
+        let file = self.files.iter().find(|file| file_name(file) == name);
+        sha256(file.with_context(|| format!("the release has no {name}"))?)
+    }
+
     pub fn format(&self) -> Option<PackageFormat> {
         Some(PackageFileName::parse(self.files.first()?)?.format)
     }

@@ -25,6 +25,8 @@ const PREAMBLE: &str = "set -e; umask 022; export PATH=$PATH:/usr/local/bin:/usr
 exec 9>/run/keelson-apply.lock; chmod 600 /run/keelson-apply.lock
 flock -w 900 9 || { echo 'another keelson command is still running over SSH' >&2; exit 1; }
 ";
+/// Sets `$bundle` to a private file in memory, which lasts as long as the script.
+pub const TEMPORARY_BUNDLE: &str = "bundle=$(mktemp -p /run); trap 'rm -f $bundle' EXIT";
 const HELD_MARKER: &str = r#"{"held": true}"#;
 /// sshd takes hours to notice that a workstation is gone.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -150,12 +152,27 @@ impl Remote {
             .map(drop)
     }
 
+    /// Like [`Self::run`], without what a login script prints first.
+    pub fn output(&self, command: &str, input: &str) -> Result<String> {
+        let output = self.run(&format!("printf '\\0'; {command}"), input)?;
+        Ok(output.rsplit('\0').next().unwrap_or_default().to_owned())
+    }
+
     /// Like [`Self::run`], for a command that prints JSON.
     pub fn query<T: DeserializeOwned>(&self, command: &str, input: &str) -> Result<T> {
-        // A login script may print before it.
-        let output = self.run(&format!("printf '\\0'; {command}"), input)?;
-        serde_json::from_str(output.rsplit('\0').next().unwrap_or_default())
+        serde_json::from_str(&self.output(command, input)?)
             .with_context(|| format!("{}: cannot parse the reply to `{command}`", self.name))
+    }
+
+    /// Has this control plane node issue the join bundle of a host, and returns it in Base64.
+    pub fn issue_bundle(&self, host: &Host) -> Result<String> {
+        let role = if host.is_control_plane() { "--control-plane" } else { "" };
+        let add = format!("keelson node add {} --address {} {role}", host.name, host.address);
+        let printed = self.run(
+            &format!("{TEMPORARY_BUNDLE}; {add} --output $bundle; base64 -w0 $bundle"),
+            "",
+        )?;
+        Ok(printed.lines().last().unwrap_or_default().to_owned())
     }
 
     /// Whether a command of the host's `keelson`, which may be an older release, has a flag.

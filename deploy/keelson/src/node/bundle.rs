@@ -102,7 +102,7 @@ impl JoinBundle {
         Ok(())
     }
 
-    fn parse(input: impl Read) -> Result<Self> {
+    pub fn parse(input: impl Read) -> Result<Self> {
         let mut credentials = BTreeMap::new();
         for entry in tar::Archive::new(input).entries()? {
             let mut entry = entry?;

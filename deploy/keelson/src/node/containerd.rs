@@ -16,7 +16,8 @@ use crate::system::containerd_config::{self, CONFIG_FILE, CgroupDriver, PAUSE_IM
 use crate::system::host::{self, RuntimeSupport};
 use crate::system::{output, runtime, selinux};
 
-const SOCKET: &str = "/run/containerd/containerd.sock";
+pub const SOCKET: &str = "/run/containerd/containerd.sock";
+pub const KUBEADM_KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
 const UPDATE_MARKER: &str = "/run/keelson-containerd-update";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first line of a drop-in that a reset restores.
@@ -25,6 +26,16 @@ const DROP_IN_MARKER: &str = "# Updated by keelson; `keelson reset` restores the
 /// This node's cgroup driver. `kubelet` is the text of its existing KubeletConfiguration, if any.
 pub fn cgroup_driver(kubelet: &str) -> CgroupDriver {
     let containerd = daemon::text::read(CONFIG_FILE.as_ref()).unwrap_or_default();
+    if kubelet.trim().is_empty()
+        && Path::new(KUBEADM_KUBELET_CONFIG).exists()
+        && let Ok(effective) = containerd_config::effective()
+    {
+        // Its pods may still be running. That file is not the truth, because upstream's kubelet asks the runtime.
+        return match effective.to_string().contains("SystemdCgroup = true") {
+            true => CgroupDriver::Systemd,
+            false => CgroupDriver::Cgroupfs,
+        };
+    }
     choose_driver(&containerd, kubelet, host::has_systemd_cgroups())
 }
 

@@ -15,7 +15,7 @@ use super::bundle::NodeDescription;
 use super::containerd_registries::{self, RegistryProblem};
 use super::gateway::{self, GATEWAY};
 use super::install::{self, CONFIG_DIR};
-use super::{containerd, node_list, renewal, units};
+use super::{containerd, node_list, preflight, renewal, units};
 use crate::cluster::config_store::Revision;
 use crate::cluster::rollout::retry;
 use crate::config::daemons::{API_SERVER, CONTAINERD, UNITS};
@@ -195,6 +195,9 @@ pub fn uninstall(machine: &NodeDescription) -> Result<()> {
 /// Changes a running node.
 pub fn change(machine: &NodeDescription, revision: &Revision) -> Result<()> {
     let old = applied()?.unwrap_or_default().config;
+    if revision.config.components.pod_network && !old.components.pod_network {
+        preflight::check_no_other_network()?;
+    }
     let registries = &revision.config.registries;
     // Not in the journal, because it suits the old settings too.
     if old.registries != *registries

@@ -19,7 +19,7 @@ const TMPFILES_CONF: &str = include_str!("../../../systemd/keelson.tmpfiles.conf
 pub const CONFIG_DIR: &str = "/etc/kubernetes";
 /// Where binaries are installed, unless they are already in a system directory. The units cannot access home
 /// directories.
-const INSTALL_DIR: &str = "/usr/local/bin";
+pub const INSTALL_DIR: &str = "/usr/local/bin";
 const SYSTEM_BIN_DIRS: [&str; 2] = ["/usr/bin", "/usr/local/bin"];
 const UNIT_BIN_PREFIX: &str = "/usr/bin/";
 
@@ -30,7 +30,21 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
     preflight::check_address(machine.address)?;
     check_encryption_key(bundle, Path::new("/"))?;
     agent::stop();
-    let programs = install_binaries(machine)?;
+    let programs = install_daemons(&daemons(machine))?;
+    let cgroups = files::host_environment().cgroup_driver;
+    install_files(bundle)?;
+    containerd::update(cgroups, &files::applied()?.unwrap_or_default().config.registries).await?;
+    containerd::import_pause_image(&programs).await?;
+    units::start(machine, gateway.unit())?;
+    gateway.apply();
+    renewal::TIMER.install()?;
+    renewal::TIMER.enable()?;
+    report_firewalls(&programs);
+    Ok(())
+}
+
+/// Writes the daemons' users, credentials and settings, and starts nothing.
+pub fn install_files(bundle: &JoinBundle) -> Result<()> {
     for (kind, text) in [("sysusers.d", SYSUSERS_CONF), ("tmpfiles.d", TMPFILES_CONF)] {
         let name = format!("{kind}/keelson.conf");
         if !Path::new("/usr/lib").join(&name).exists() {
@@ -40,9 +54,16 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
     host::run("systemd-sysusers", &[])?;
     host::run("systemd-tmpfiles", &["--create", "keelson.conf"])?;
     install_credentials(bundle)?;
-    let cgroups = files::host_environment().cgroup_driver;
-    files::set_up(machine, bundle.revision.clone())?;
-    let daemons = daemons(machine);
+    files::set_up(&bundle.machine, bundle.revision.clone())?;
+    match &bundle.revision {
+        Some(revision) => files::install(&bundle.machine, revision),
+        None => Ok(()),
+    }
+}
+
+/// Installs `keelson`, and the binaries and units of these daemons. Returns the directory of the binaries.
+pub fn install_daemons(daemons: &[&str]) -> Result<PathBuf> {
+    let programs = install_binaries(daemons)?;
     for (name, text) in UNITS.iter().filter(|(name, _)| daemons.contains(name)) {
         let path = Path::new("/etc/systemd/system").join(format!("{name}.service"));
         if !has_packaged_unit(name, &programs) {
@@ -52,17 +73,7 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
             fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         }
     }
-    if let Some(revision) = &bundle.revision {
-        files::install(machine, revision)?;
-    }
-    containerd::update(cgroups, &files::applied()?.unwrap_or_default().config.registries).await?;
-    containerd::import_pause_image(&programs).await?;
-    units::start(machine, gateway.unit())?;
-    gateway.apply();
-    renewal::TIMER.install()?;
-    renewal::TIMER.enable()?;
-    report_firewalls(&programs);
-    Ok(())
+    Ok(programs)
 }
 
 /// Whether a package provides this unit. A copy in `/etc` would shadow it and its upgrades.
@@ -123,8 +134,8 @@ fn daemons(machine: &NodeDescription) -> Vec<&'static str> {
 }
 
 /// Installs the binaries where the units can run them, and returns the directory.
-fn install_binaries(machine: &NodeDescription) -> Result<PathBuf> {
-    let names = || daemons(machine).into_iter().chain(["keelson"]);
+fn install_binaries(daemons: &[&str]) -> Result<PathBuf> {
+    let names = || daemons.iter().copied().chain(["keelson"]);
     names().try_for_each(|name| host::sibling_binary(name).map(drop))?;
     let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
     if let Some(directory) = SYSTEM_BIN_DIRS

@@ -2,7 +2,7 @@
 //! its current ones.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use time::OffsetDateTime;
@@ -134,15 +134,27 @@ fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
+/// The certificates in a node's directory, without those that a migration has kept for kubeadm. Nothing renews those.
+pub fn own_certificates(directory: &Path) -> Result<Vec<(PathBuf, pki::CertificateInfo)>> {
+    let mut certificates = pki::list(directory)?;
+    certificates.retain(|(path, _)| {
+        let name = path.strip_prefix(directory).unwrap_or(path).to_string_lossy();
+        !name.starts_with("etcd/") && !name.starts_with("apiserver")
+    });
+    Ok(certificates)
+}
+
 /// The daemon certificate that expires first, and its remaining lifetime.
 fn next_to_expire(directory: &Path, now: OffsetDateTime) -> Result<(String, time::Duration)> {
     let client = client_file(directory);
     let is_used = |name: &str| client == csr::KUBELET_CLIENT || !name.ends_with("-client");
-    let all = pki::list(directory)?.into_iter().filter_map(|(path, certificate)| {
-        let name = path.file_stem()?.to_string_lossy().into_owned();
-        let is_ours = !certificate.is_authority && (is_used(&name) || name == pki::FRONT_PROXY_CLIENT);
-        is_ours.then_some((name, certificate.not_after - now))
-    });
+    let all = own_certificates(directory)?
+        .into_iter()
+        .filter_map(|(path, certificate)| {
+            let name = path.file_stem()?.to_string_lossy().into_owned();
+            let is_ours = !certificate.is_authority && (is_used(&name) || name == pki::FRONT_PROXY_CLIENT);
+            is_ours.then_some((name, certificate.not_after - now))
+        });
     all.min_by_key(|(_, left)| *left)
         .with_context(|| format!("no certificates found in {}", directory.display()))
 }
@@ -220,7 +232,7 @@ fn with_rejoin_advice(error: anyhow::Error) -> anyhow::Error {
 
 /// The file stem of the kubelet's client certificate. A node that joined with a bundle uses one certificate as both
 /// client and server.
-fn client_file(pki: &Path) -> &'static str {
+pub fn client_file(pki: &Path) -> &'static str {
     let kubeconfig = fs::read_to_string(pki.join("kubelet.kubeconfig")).unwrap_or_default();
     match kubeconfig.contains(&format!("{}.crt", csr::KUBELET_CLIENT)) {
         true => csr::KUBELET_CLIENT,
@@ -259,6 +271,23 @@ pub async fn renew_node() -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn certificates_that_were_kept_for_kubeadm_are_not_due() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let now = OffsetDateTime::now_utc();
+        let spec = |file: &str| pki::CertificateSpec {
+            file: file.into(),
+            common_name: file.into(),
+            organization: None,
+            dns_names: Vec::new(),
+            addresses: Vec::new(),
+        };
+        let kubeadm = [spec("apiserver"), spec("etcd/peer")];
+        pki::ensure(directory.path(), &kubeadm, now - time::Duration::days(360)).expect("issued");
+        pki::ensure(directory.path(), &[spec("kube-apiserver")], now).expect("issued");
+        assert_eq!(next_to_expire(directory.path(), now).expect("one").0, "kube-apiserver");
+    }
 
     #[test]
     fn next_to_expire_ignores_unused_certificates() {

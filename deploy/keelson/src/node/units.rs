@@ -11,8 +11,8 @@ use crate::system::{host, output};
 
 const API_SERVER_UNITS: &[&str] = &["kube-apiserver"];
 /// These hold leader leases, which they must release while the API server is still up.
-const LEADER_ELECTED_UNITS: &[&str] = &["kube-controller-manager", "kube-scheduler"];
-const NODE_UNITS: &[&str] = &["kubelet", "kube-proxy"];
+pub const LEADER_ELECTED_UNITS: &[&str] = &["kube-controller-manager", "kube-scheduler"];
+pub const NODE_UNITS: &[&str] = &["kubelet", "kube-proxy"];
 
 /// The units that a node requires.
 pub fn required_units(machine: &NodeDescription) -> Vec<&'static str> {
@@ -88,6 +88,16 @@ fn start_time(unit: &str) -> Option<SystemTime> {
     property("MainPID=").filter(|pid| *pid != "0")?;
     let (_weekday, time) = property("ExecMainStartTimestamp=")?.split_once(' ')?;
     Some(time.replace(" UTC", "Z").parse::<jiff::Timestamp>().ok()?.into())
+}
+
+/// Stops and disables those of the units that exist, in this order.
+pub fn disable(units: &[&str]) -> Result<()> {
+    for unit in units {
+        if host::run("systemctl", &["cat", unit]).is_ok() {
+            host::run("systemctl", &["disable", "--quiet", "--now", unit])?;
+        }
+    }
+    Ok(())
 }
 
 /// Restarts the node daemons. Pods keep running.

@@ -7,6 +7,7 @@ use serde_json::Value;
 use time::OffsetDateTime;
 
 use super::files::{read, read_optional, update_private};
+use super::key_formats::to_pkcs8;
 use super::plan::{CONTROL_PLANE_CLIENTS, NODE_CLIENTS};
 use super::{CaKind, Error, IssueOutcome, PkiCluster, PkiNode, ensure, kubeconfig};
 
@@ -43,7 +44,7 @@ const SHARED_KEY_FILES: [&[&str]; 4] = [
     &["encryption.key"],
 ];
 
-/// Copies the shared keys that `dir` lacks from a node's directory. Incomplete pairs are skipped.
+/// Copies the shared keys that `dir` lacks from a node's directory, which may be kubeadm's. Incomplete pairs are skipped.
 pub fn copy_keys(from: &Path, dir: &Path) -> Result<(), Error> {
     for pair in SHARED_KEY_FILES {
         if pair
@@ -51,7 +52,8 @@ pub fn copy_keys(from: &Path, dir: &Path) -> Result<(), Error> {
             .all(|file| from.join(file).exists() && !dir.join(file).exists())
         {
             for file in pair {
-                update_private(&dir.join(file), read(&from.join(file))?.as_bytes())?;
+                let text = read(&from.join(file))?;
+                update_private(&dir.join(file), to_pkcs8(&text).unwrap_or(text).as_bytes())?;
             }
         }
     }

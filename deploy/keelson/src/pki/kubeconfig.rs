@@ -55,12 +55,8 @@ fn to_sec1(pem: &str) -> Option<String> {
         .strip_prefix(KEY_HEADER)?;
     let (secret, public) = fields.split_at_checked(VERSION_AND_SECRET_BYTES)?;
     // Without the wrapper, the key must name its curve itself, in the field [0].
-    let encoded = STANDARD.encode([b"\x30\x77", secret, b"\xa0\x0a", P256_OID, public].concat());
-    let lines = Vec::from_iter(encoded.as_bytes().chunks(64).map(String::from_utf8_lossy));
-    Some(format!(
-        "-----BEGIN EC PRIVATE KEY-----\n{}\n-----END EC PRIVATE KEY-----\n",
-        lines.join("\n")
-    ))
+    let der = [b"\x30\x77", secret, b"\xa0\x0a", P256_OID, public].concat();
+    Some(super::key_formats::encode_pem("EC PRIVATE KEY", &der))
 }
 
 /// A kubeconfig that references `ca.crt`, `<user>.crt` and `<user>.key` in its directory, so that renewed certificates

@@ -15,6 +15,7 @@ mod authority;
 mod certificate;
 mod directories;
 mod files;
+mod key_formats;
 pub mod kubeconfig;
 mod plan;
 pub mod rotation;

@@ -1,11 +1,14 @@
 //! Calls to a running containerd.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use proto::cri::runtime_service_client::RuntimeServiceClient;
-use proto::cri::{ListPodSandboxRequest, RemovePodSandboxRequest, StatusRequest, StopPodSandboxRequest};
+use proto::cri::{
+    Container, ContainerFilter, ContainerState, ContainerStatusRequest, ListContainersRequest, ListPodSandboxRequest,
+    RemovePodSandboxRequest, StatusRequest, StopContainerRequest, StopPodSandboxRequest,
+};
 use tokio::net::UnixStream;
 use tokio::process::Command;
 use tonic::transport::{Channel, Endpoint};
@@ -78,4 +81,54 @@ pub async fn remove_pods(socket: &Path) -> Result<usize> {
         client.remove_pod_sandbox(remove).await?;
     }
     Ok(pods.len())
+}
+
+async fn running_containers(
+    client: &mut RuntimeServiceClient<Channel>,
+    namespace: &str,
+    pod: &str,
+) -> Result<Vec<Container>> {
+    let labels = [
+        ("io.kubernetes.pod.namespace", namespace),
+        ("io.kubernetes.pod.name", pod),
+    ];
+    let filter = ContainerFilter {
+        label_selector: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+        ..ContainerFilter::default()
+    };
+    let listed = client
+        .list_containers(ListContainersRequest { filter: Some(filter) })
+        .await?;
+    let mut containers = listed.into_inner().containers;
+    containers.retain(|container| container.state() == ContainerState::ContainerRunning);
+    Ok(containers)
+}
+
+/// Stops the running containers of a pod, and kills them after `grace`. Returns how many there were.
+pub async fn stop_containers(socket: &Path, namespace: &str, pod: &str, grace: Duration) -> Result<usize> {
+    let mut client = connect(socket).await?;
+    let running = running_containers(&mut client, namespace, pod).await?;
+    for container in &running {
+        let request = StopContainerRequest {
+            container_id: container.id.clone(),
+            timeout: grace.as_secs().try_into()?,
+        };
+        client.stop_container(request).await?;
+    }
+    Ok(running.len())
+}
+
+/// The files of a pod's container, as its process sees them. `None` if none runs.
+pub async fn root_file_system(socket: &Path, namespace: &str, pod: &str) -> Result<Option<PathBuf>> {
+    let mut client = connect(socket).await?;
+    let Some(container) = running_containers(&mut client, namespace, pod).await?.pop() else {
+        return Ok(None);
+    };
+    let request = ContainerStatusRequest {
+        container_id: container.id,
+        verbose: true,
+    };
+    let details = client.container_status(request).await?.into_inner().info;
+    let details: serde_json::Value = serde_json::from_str(details.get("info").map_or("{}", String::as_str))?;
+    Ok(details["pid"].as_u64().map(|pid| format!("/proc/{pid}/root").into()))
 }

@@ -119,9 +119,8 @@ fn is_leftover(pod: &Value) -> bool {
             && ["", "NoExecute"].contains(&text("effect"))
     };
     let has_ended = pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed";
-    let is_static = !pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_null();
     let stays = pod["metadata"]["deletionTimestamp"].is_null() && items(&pod["spec"]["tolerations"]).any(tolerates);
-    !(has_ended || is_static || stays)
+    !(has_ended || super::workloads::is_static(pod) || stays)
 }
 
 async fn has_leftovers(api: &impl FencingApi, name: &str, node: &Value) -> Result<bool> {

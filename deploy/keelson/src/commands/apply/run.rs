@@ -15,12 +15,12 @@ use crate::config::file::{self, ConfigFile};
 use crate::config::{ClusterConfig, Host};
 use crate::fleet::facts::HostFacts;
 use crate::fleet::payload::{self, Payload};
-use crate::fleet::remote::{Remote, STAGE_DIR, resumable_step};
+use crate::fleet::remote::{Remote, STAGE_DIR, TEMPORARY_BUNDLE, resumable_step};
 use crate::fleet::{in_parallel, rolling, ssh};
 use crate::node::ADMIN_KUBECONFIG;
 use crate::pki;
 use crate::release::platform::Platform;
-use crate::release::source::{self, Verification};
+use crate::release::source::Verification;
 use crate::system::output::{self, Progress};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -137,19 +137,7 @@ fn named_release(
         ensure!(arguments.verification.key.is_none(), "--key needs --release");
         return Ok(BTreeMap::new());
     };
-    // Whether an unsigned local build is acceptable is for each host's key to decide, not the workstation's.
-    let is_published = source::is_url(&source.to_string_lossy()) || source::is_release_directory(source);
-    let default = if is_published {
-        Verification::configured()
-    } else {
-        Verification::NoKey
-    };
-    payload::prepare(
-        std::slice::from_ref(source),
-        platforms,
-        &arguments.verification.or(default),
-        work,
-    )
+    payload::prepare_named(source, platforms, &arguments.verification, work)
 }
 
 /// A host and the work planned for it.
@@ -384,7 +372,7 @@ impl Run<'_> {
             if has_token_file && has_json_tokens {
                 joining.push(target);
             } else {
-                self.join_with_bundle(target, role)?;
+                self.join_with_bundle(target)?;
             }
         }
         if joining.is_empty() {
@@ -420,18 +408,9 @@ impl Run<'_> {
     }
 
     /// Releases up to 0.2.0 take a token only on the command line, where every user of the host could read it.
-    fn join_with_bundle(&self, target: &Target<'_>, role: &str) -> Result<()> {
-        const TEMPORARY_FILE: &str = "bundle=$(mktemp -p /run); trap 'rm -f $bundle' EXIT";
-        let add = format!(
-            "keelson node add {} --address {} {role}",
-            target.host.name, target.host.address
-        );
-        let printed = self.leader.run(
-            &format!("{TEMPORARY_FILE}; {add} --output $bundle; base64 -w0 $bundle"),
-            "",
-        )?;
-        let script = format!("{TEMPORARY_FILE}; base64 -d >$bundle; keelson join $bundle");
-        self.set_up(target, "join", &script, printed.lines().last().unwrap_or_default())?;
+    fn join_with_bundle(&self, target: &Target<'_>) -> Result<()> {
+        let script = format!("{TEMPORARY_BUNDLE}; base64 -d >$bundle; keelson join $bundle");
+        self.set_up(target, "join", &script, &self.leader.issue_bundle(target.host)?)?;
         self.say(target, "joined");
         Ok(())
     }

@@ -15,8 +15,6 @@ use crate::local;
 use crate::node::{self};
 use crate::system::{block_on, containerd_config, output, runtime};
 
-const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
-
 /// Load images without a registry: onto every node of the local cluster, onto this node, or, with --ssh, onto every
 /// node of its cluster.
 #[derive(clap::Args)]
@@ -89,7 +87,7 @@ fn distribute(archive: &ImageArchive, arguments: &LoadArguments, progress: &outp
 fn load_on_this_node(archive: &Path) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     block_on(runtime::import(
-        Path::new(CONTAINERD_SOCKET),
+        Path::new(crate::node::containerd::SOCKET),
         archive,
         &containerd_config::snapshotter()?,
     ))?

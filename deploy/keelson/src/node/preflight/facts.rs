@@ -22,7 +22,7 @@ const REQUIRED_BINARIES: [(&str, &str); 4] = [
 /// A kubeadm file in a directory that Keelson also uses.
 const KUBEADM_KUBELET_CONF: &str = "/etc/kubernetes/kubelet.conf";
 pub const KUBEADM_DROP_IN: &str = "systemd/system/kubelet.service.d/10-kubeadm.conf";
-const CNI_CONFIG_DIR: &str = "/etc/cni/net.d";
+pub const CNI_CONFIG_DIR: &str = "/etc/cni/net.d";
 /// CNI plugins that provide a cluster-wide network.
 const NETWORK_PLUGINS: [&str; 6] = ["calico", "cilium-cni", "flannel", "weave-net", "kube-ovn", "antrea"];
 
@@ -156,7 +156,7 @@ fn enabled_controllers(table: &str) -> Vec<String> {
 }
 
 /// The CNI configurations in `directory` that use a cluster network plugin.
-fn other_networks(directory: &Path) -> Vec<PathBuf> {
+pub fn other_networks(directory: &Path) -> Vec<PathBuf> {
     let files = fs::read_dir(directory)
         .into_iter()
         .flatten()
@@ -165,10 +165,11 @@ fn other_networks(directory: &Path) -> Vec<PathBuf> {
     let is_other = |path: &PathBuf| {
         let text = daemon::text::read(path).unwrap_or_default();
         let network: Value = serde_json::from_str(&text).unwrap_or_default();
-        let plugins = network["plugins"].as_array().into_iter().flatten().chain([&network]);
-        plugins
-            .filter_map(|plugin| plugin["type"].as_str())
-            .any(|plugin| NETWORK_PLUGINS.contains(&plugin))
+        let mut plugins = network["plugins"].as_array().into_iter().flatten().chain([&network]);
+        // kube-router uses the plain bridge plugin.
+        plugins.any(|plugin| {
+            NETWORK_PLUGINS.iter().any(|name| plugin["type"] == *name) || plugin["bridge"] == "kube-bridge"
+        })
     };
     let mut found: Vec<PathBuf> = files.filter(is_other).collect();
     found.sort();

@@ -7,7 +7,7 @@ mod listeners;
 use std::net::IpAddr;
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 
 use super::gateway::GATEWAY;
 use super::host_state::HostState;
@@ -16,7 +16,7 @@ use facts::HostFacts;
 use listeners::ListeningSocket;
 
 /// The first systemd version that supports credentials.
-const MIN_SYSTEMD_VERSION: u32 = 247;
+pub const MIN_SYSTEMD_VERSION: u32 = 247;
 /// With less, the daemons leave almost no memory for pods.
 const MIN_MEMORY_BYTES: u64 = 512 << 20;
 /// With less, the node reports disk pressure: the kubelet's eviction threshold for the image file system.
@@ -76,12 +76,30 @@ pub fn check(control_plane: bool) -> Result<()> {
 
 /// The warnings for an installed node, each with a remedy.
 pub fn warnings(control_plane: bool) -> Result<Vec<String>> {
-    let findings = evaluate(&HostFacts::gather()?, control_plane).into_iter();
+    let mut facts = HostFacts::gather()?;
+    // An add-on that replaces a component is no conflict.
+    let components = super::files::applied()?.unwrap_or_default().config.components;
+    facts.other_networks.retain(|_| components.pod_network);
+    facts.listeners.retain(|listener| {
+        (components.gateway || !GATEWAY_PORTS.contains(&listener.port)) && (components.dns || listener.port != DNS_PORT)
+    });
+    let findings = evaluate(&facts, control_plane).into_iter();
     let texts = findings.filter_map(|finding| match finding {
         Warning(text) => Some(text),
         Fatal(_) => None,
     });
     Ok(texts.chain(facts::firewalls()).collect())
+}
+
+/// Fails if containerd would keep using another pod network, whose routes Keelson's would replace.
+pub fn check_no_other_network() -> Result<()> {
+    match facts::other_networks(Path::new(facts::CNI_CONFIG_DIR)).first() {
+        Some(file) => bail!(
+            "components.podNetwork: {} belongs to another pod network; uninstall it and remove the file first",
+            file.display()
+        ),
+        None => Ok(()),
+    }
 }
 
 fn report(findings: &[PreflightFinding]) -> Result<()> {
@@ -145,7 +163,7 @@ fn evaluate(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> {
     }
     if let Some(file) = &facts.other_kubernetes {
         findings.push(Fatal(format!(
-            "{} belongs to another Kubernetes installation: remove that first, for example with `kubeadm reset`",
+            "{} belongs to another Kubernetes installation: remove that first, for example with `kubeadm reset`, or keep its cluster with `keelson migrate`",
             file.display()
         )));
     }

@@ -1,0 +1,108 @@
+//! Names the pods that a migration would restart or replace. No I/O.
+
+use anyhow::Result;
+use diagnosis::Json;
+use migration::{ImportIssue, ImportProblem};
+use serde_json::Value;
+
+use super::super::kubeadm::static_pod::CONTROL_PLANE_PODS;
+use super::super::objects::{Snapshot, qualified_name};
+use super::super::report::{Finding, Report};
+use crate::cluster::workloads::{controller, is_static};
+
+/// Whether it is one of kubeadm's own four, which Keelson replaces.
+pub fn is_control_plane_pod(pod: &Value) -> bool {
+    let node = pod["spec"]["nodeName"].text();
+    let is_named = |name: &&str| pod.name() == format!("{name}-{node}");
+    is_static(pod) && pod.namespace() == "kube-system" && CONTROL_PLANE_PODS.iter().any(is_named)
+}
+
+pub(super) fn check_static_pods(pods: &[Value], report: &mut Report) {
+    for pod in pods.iter().filter(|pod| is_static(pod) && !is_control_plane_pod(pod)) {
+        let reason = "each kubelet gives a static pod another UID";
+        report.restarts.insert(Finding::new(qualified_name(pod), reason));
+    }
+}
+
+pub(super) fn check(snapshot: &Snapshot, pods: &[Value], issues: &[ImportIssue], report: &mut Report) -> Result<()> {
+    check_static_pods(pods, report);
+    let revisions = snapshot.objects("controllerrevisions.apps")?;
+    // A Deployment compares its template with its ReplicaSets', which get the same defaults. Revisions get none.
+    for resource in ["statefulsets.apps", "daemonsets.apps"] {
+        for workload in snapshot.objects(resource)? {
+            let name = qualified_name(&workload);
+            let gets_defaults = issues.iter().any(|issue| {
+                issue.problem == ImportProblem::TemplateChanged && issue.resource == resource && issue.object == name
+            });
+            let is_owned =
+                |object: &&Value| controller(object).is_some_and(|owner| owner["uid"] == workload["metadata"]["uid"]);
+            let template = without_empty_fields(&workload["spec"]["template"]);
+            let has_template =
+                |revision: &Value| without_empty_fields(&revision["data"]["spec"]["template"]) == template;
+            let has_revision = !gets_defaults && revisions.iter().filter(is_owned).any(has_template);
+            if has_revision || workload["spec"]["updateStrategy"]["type"] == "OnDelete" {
+                continue;
+            }
+            for pod in pods.iter().filter(is_owned) {
+                let reason = format!("{resource} {name} will roll out, because its revision lacks newer defaults");
+                report.restarts.insert(Finding::new(qualified_name(pod), reason));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Versions of Kubernetes differ in which unset fields they write into a revision.
+fn without_empty_fields(value: &Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            let set = fields
+                .iter()
+                .filter(|(name, value)| *name != "$patch" && !value.is_null());
+            set.map(|(name, value)| (name.clone(), without_empty_fields(value)))
+                .collect()
+        }
+        Value::Array(items) => items.iter().map(without_empty_fields).collect(),
+        other => other.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn pods_are_replaced_only_if_no_revision_has_the_template() {
+        let owned = json!({"namespace": "a", "name": "db-0", "ownerReferences": [{"uid": "1", "controller": true}]});
+        let template = json!({"metadata": {}, "spec": {"dnsPolicy": "ClusterFirst"}});
+        let older = json!({"$patch": "replace", "metadata": {"creationTimestamp": null}, "spec": template["spec"]});
+        let defaulted = ImportIssue {
+            resource: "statefulsets.apps".into(),
+            object: "a/db".into(),
+            problem: ImportProblem::TemplateChanged,
+        };
+        for (revision, strategy, issues, expected) in [
+            (&older, "RollingUpdate", vec![], 0),
+            (&older, "RollingUpdate", vec![defaulted], 1),
+            (&json!({"metadata": {}, "spec": {}}), "RollingUpdate", vec![], 1),
+            (&json!({"metadata": {}, "spec": {}}), "OnDelete", vec![], 0),
+        ] {
+            let spec = json!({"template": template, "updateStrategy": {"type": strategy}});
+            let snapshot = Snapshot::of(&[
+                (
+                    "statefulsets.apps",
+                    json!([{"metadata": {"namespace": "a", "name": "db", "uid": "1"}, "spec": spec}]),
+                ),
+                (
+                    "controllerrevisions.apps",
+                    json!([{"metadata": owned, "data": {"spec": {"template": revision}}}]),
+                ),
+            ]);
+            let mut report = Report::default();
+            check(&snapshot, &[json!({"metadata": owned})], &issues, &mut report).expect("valid objects");
+            assert_eq!(report.restarts.len(), expected, "{revision} {strategy}");
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The manifest of one of kubeadm's static pods. No I/O.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use diagnosis::Json;
+use serde_json::Value;
+
+pub const MANIFESTS_DIR: &str = "/etc/kubernetes/manifests";
+pub const ETCD: &str = "etcd";
+/// The names of kubeadm's static pods, and of their manifests.
+pub const CONTROL_PLANE_PODS: [&str; 4] = ["kube-scheduler", "kube-controller-manager", "kube-apiserver", ETCD];
+
+/// Values by name, without the dashes.
+pub type Flags = BTreeMap<String, String>;
+
+pub struct StaticPod {
+    pub flags: Flags,
+    spec: Value,
+}
+
+impl StaticPod {
+    pub fn parse(text: &str) -> Result<Self> {
+        let mut pod: Value = serde_saphyr::from_str(text).ok().context("it is not valid YAML")?;
+        let spec = pod.get_mut("spec").context("it is not a pod")?.take();
+        let container = &spec["containers"][0];
+        let words = container["command"].items().iter().chain(container["args"].items());
+        Ok(Self {
+            flags: parse_flags(words.map(Json::text)),
+            spec,
+        })
+    }
+
+    pub fn container_count(&self) -> usize {
+        self.spec["containers"].items().len()
+    }
+
+    pub fn environment(&self) -> impl Iterator<Item = &str> {
+        let variables = self.spec["containers"][0]["env"].items().iter();
+        variables.map(|variable| variable["name"].text())
+    }
+
+    /// Where the host has a path of the container.
+    pub fn host_path(&self, path: &str) -> Option<String> {
+        let mounts = self.spec["containers"][0]["volumeMounts"].items().iter();
+        let mount = mounts
+            .filter(|mount| Path::new(path).starts_with(mount["mountPath"].text()))
+            .max_by_key(|mount| mount["mountPath"].text().len())?;
+        let mut volumes = self.spec["volumes"].items().iter();
+        let source = volumes.find(|volume| volume["name"] == mount["name"])?["hostPath"]["path"].as_str()?;
+        let rest = Path::new(path).strip_prefix(mount["mountPath"].text()).ok()?;
+        let parts = [source.trim_end_matches('/'), mount["subPath"].text(), rest.to_str()?];
+        Some(Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("/"))
+    }
+
+    /// The host's path of the file that a flag names.
+    pub fn file(&self, flag: &str) -> Option<String> {
+        self.host_path(self.flags.get(flag)?)
+    }
+}
+
+/// Parses a command line. The values of a repeated flag are joined with commas.
+pub fn parse_flags<'a>(words: impl Iterator<Item = &'a str>) -> Flags {
+    let mut flags = Flags::new();
+    let mut words = words.peekable();
+    while let Some(word) = words.next() {
+        if !word.starts_with('-') {
+            continue;
+        }
+        let flag = word.trim_start_matches('-');
+        let (name, value) = flag
+            .split_once('=')
+            .unwrap_or_else(|| (flag, words.next_if(|next| !next.starts_with('-')).unwrap_or("true")));
+        flags
+            .entry(name.replace('_', "-"))
+            .and_modify(|earlier| earlier.extend([",", value]))
+            .or_insert_with(|| value.to_owned());
+    }
+    flags
+}
+
+/// Makes the text of etcd's manifest join these members. Other lines stay as they are.
+pub fn with_initial_cluster(manifest: &str, members: &str) -> Result<String> {
+    const FLAG: &str = "- --initial-cluster=";
+    let line = manifest.lines().find(|line| line.trim_start().starts_with(FLAG));
+    let line = line.context("etcd's manifest has no line with --initial-cluster")?;
+    let indentation = &line[..line.len() - line.trim_start().len()];
+    let mut text = String::new();
+    for other in manifest
+        .lines()
+        .filter(|line| !line.contains("--initial-cluster-state"))
+    {
+        if other == line {
+            text += &format!("{indentation}{FLAG}{members}\n{indentation}- --initial-cluster-state=existing\n");
+        } else {
+            text.extend([other, "\n"]);
+        }
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MANIFEST: &str = "spec:
+  containers:
+  - command:
+    - etcd
+    - --initial-cluster=a=https://a
+    - --initial-cluster-state=new
+    args: [--key, /pki/etcd/key, --gates=a=true, --gates=b=true, -v=2, --last]
+    volumeMounts:
+    - {name: pki, mountPath: /pki}
+    - {name: etcd, mountPath: /pki/etcd/}
+    - {name: file, mountPath: /file.yaml}
+  volumes:
+  - {name: pki, hostPath: {path: /etc/pki}}
+  - {name: etcd, hostPath: {path: /srv/etcd/}}
+  - {name: file, hostPath: {path: /etc/other.yaml}}
+";
+
+    #[test]
+    fn flags_and_paths_are_read() {
+        for text in [
+            MANIFEST.to_owned(),
+            format!("\u{feff}{}", MANIFEST.replace('\n', "\r\n")),
+        ] {
+            let pod = StaticPod::parse(&text).expect("a pod");
+            let values = ["gates", "v", "last"].map(|name| pod.flags[name].as_str());
+            assert_eq!(values, ["a=true,b=true", "2", "true"]);
+            assert_eq!(pod.file("key").as_deref(), Some("/srv/etcd/key"));
+            assert_eq!(pod.host_path("/file.yaml").as_deref(), Some("/etc/other.yaml"));
+            assert_eq!(pod.host_path("/pki2/key"), None);
+        }
+    }
+
+    #[test]
+    fn etcd_joins_the_given_members() {
+        let once = with_initial_cluster(MANIFEST, "b=https://b,a=https://a").expect("the flag");
+        let flags = StaticPod::parse(&once).expect("a pod").flags;
+        assert_eq!(flags["initial-cluster"], "b=https://b,a=https://a");
+        assert_eq!(flags["initial-cluster-state"], "existing");
+        assert_eq!(with_initial_cluster(&once, "b=https://b,a=https://a").ok(), Some(once));
+    }
+}
