@@ -27,7 +27,8 @@ INSTALLATION = "binary(=systemd) & test(=every_daemon_starts_under_systemd_and_r
 UPGRADE = "binary(=systemd) & test(/_upgrades_and_rolls_back|::release_/)"
 KERNEL = "binary(=systemd) & test(/^kernel::/)"
 PLATFORMS = "binary(=systemd) & test(/^platforms::/)"
-SYSTEMD = f"binary(=systemd) - {any_of(INSTALLATION, UPGRADE, KERNEL, PLATFORMS)}"
+MIGRATION = "binary(=systemd) & test(/^migration::/)"
+SYSTEMD = f"binary(=systemd) - {any_of(INSTALLATION, UPGRADE, KERNEL, PLATFORMS, MIGRATION)}"
 OLD_KUBECTL = "binary(=cluster) & test(old_kubectl)"
 CLUSTERS = any_of(
     OLD_KUBECTL,
@@ -104,6 +105,13 @@ FULL: dict[str, Part] = {
         ("debian-host", "old-kubectl", "release-2812775", "release-65358c8", "release-f2230b6", "release-d361a4c"),
         ignored=True,
     ),
+    "migration": Part(
+        MIGRATION,
+        (
+            *("debian-host", "old-kubectl", "manual-software"),
+            *("kubeadm-1.34", "kubeadm-1.37", "kubeadm-addons", "kubeadm-images"),
+        ),
+    ),
     "kernel": Part(KERNEL, ("debian-host", "debian-vm", "old-kubectl"), packages="kernel", ignored=True),
     "platforms": Part(
         PLATFORMS,
@@ -118,7 +126,8 @@ FULL: dict[str, Part] = {
 
 # Everything that no other part takes, so a new test runs in `make test` unless it is moved on purpose.
 MAIN = Part(
-    f"all() - {any_of(CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS)}",
+    "all() - "
+    + any_of(CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, MIGRATION, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS),
     (
         *("kubernetes", "peers", "pods-client", "playwright", "prometheus", "pebble", "tinyproxy", "grpc-go"),
         *("debian-host", "nginx"),
@@ -152,12 +161,16 @@ SKIPPABLE: dict[str, str] = {
     "h2spec": "test(/^applications::h2spec_/)",
     "javascript-client": "test(=clients_work_unchanged)",
     "k9s": "test(=k9s_works_unchanged)",
+    "kubeadm-1.34": MIGRATION,
+    "kubeadm-1.37": MIGRATION,
+    "kubeadm-addons": MIGRATION,
+    "kubeadm-images": MIGRATION,
     "kubernetes": "binary(=differential)",
     "libfaketime": f"{CHAOS} | ({SYSTEMD})",
-    "manual-software": "binary(=systemd) & test(/^manual::(tasks|tutorial)::/)",
+    "manual-software": "binary(=systemd) & test(/^manual::(tasks|tutorial)::|^migration::/)",
     "nginx": NGINX_COMPARISON,
     "oauth2-proxy": "test(/^applications::oauth2_/)",
-    "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, KERNEL, PLATFORMS),
+    "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, MIGRATION, KERNEL, PLATFORMS),
     "pebble": "binary(=cluster) & (test(single_node_cluster_serves_kubectl) | test(/^acme::/))",
     "portmap": "test(/^node_network::host_port_/)",
     "peers": "test(/::peers::/)",

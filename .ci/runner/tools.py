@@ -22,6 +22,7 @@ RELEASES = (
     "d361a4c91cc5953e989194e7eaac09bd90c98d09",
 )
 UPSTREAM_MODULE = "integration-tests/upstream"
+IMAGES = "integration-tests/tests/systemd/images"
 GO_VERSION = "1.26.8"
 # The go.sum hashes of the module golang.org/toolchain, in which the Go project publishes its releases.
 GO_CHECKSUMS = {
@@ -215,6 +216,27 @@ TOOLS: dict[str, Tool] = {
     # Later versions need a newer Node.js than Debian 12 has.
     "javascript-client": npm("@kubernetes/client-node@1.3.0"),
     "k9s": conda("k9s=0.50.18"),
+    "kubeadm-1.34": Tool(
+        f"{conda('kubernetes-server=1.34.3 kubernetes-client=1.34.3').script} && mv env/bin . && rm -r env",
+        needs_micromamba=True,
+    ),
+    "kubeadm-1.37": kubernetes_programs(*(f"k8s.io/kubernetes/cmd/{name}" for name in (*UPSTREAM_COMMANDS, "kubeadm"))),
+    "kubeadm-addons": Tool(
+        f"""
+        {kubernetes_programs("k8s.io/kubernetes/test/images/agnhost").script}
+        flags=(-C "$REPOSITORY/integration-tests/kubeadm" -gcflags='{GO_COMPILER_FLAGS}' -ldflags='-s -w')
+        go build "${{flags[@]}}" -o "$PWD/bin/" -tags=coredns ./coredns
+        go build "${{flags[@]}}" -o "$PWD/bin/" github.com/cloudnativelabs/kube-router/v2/cmd/kube-router
+        go build "${{flags[@]}}" -o "$PWD/bin/etcd" go.etcd.io/etcd/server/v3
+        go build "${{flags[@]}}" -o "$PWD/bin/etcdutl" go.etcd.io/etcd/etcdutl/v3
+        """,
+        sources="integration-tests/kubeadm/go.*",
+        needs_go=True,
+    ),
+    "kubeadm-images": Tool(
+        f'bash "$REPOSITORY/{IMAGES}/kubeadm.sh" ../debian-host/root ../kubeadm-addons/bin ../kubeadm-1.3[47]/bin',
+        sources=f"{IMAGES}/*",
+    ),
     "kubernetes": kubernetes_programs(
         *(f"k8s.io/kubernetes/cmd/{name}" for name in UPSTREAM_COMMANDS),
         then="""
@@ -239,10 +261,7 @@ TOOLS: dict[str, Tool] = {
         needs_go=True,
     ),
     "libfaketime": debian("libfaketime"),
-    "manual-software": Tool(
-        'bash "$REPOSITORY/integration-tests/tests/systemd/manual/software.sh" ../debian-host/root',
-        sources="integration-tests/tests/systemd/manual/software.sh",
-    ),
+    "manual-software": Tool(f'bash "$REPOSITORY/{IMAGES}/manual.sh" ../debian-host/root', sources=f"{IMAGES}/*"),
     "mdbook": crate("mdbook", "0.5.2"),
     "nginx": debian("nginx"),
     "nginx-mainline": conda("nginx=1.31.1"),

@@ -17,7 +17,7 @@ pub fn boot(label: &str, builds: &MarkedBuilds, count: usize) -> (Machine, Vec<M
 }
 
 pub fn boot_with(
-    start: fn(&str, &[(&Path, &str)]) -> Machine,
+    start: impl Fn(&str, &[(&Path, &str)]) -> Machine,
     label: &str,
     builds: &MarkedBuilds,
     count: usize,

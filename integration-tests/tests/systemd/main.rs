@@ -20,6 +20,7 @@ mod machine;
 mod maintenance;
 mod manifests;
 mod manual;
+mod migration;
 mod mixed_versions;
 mod node_network;
 mod operator;

@@ -69,6 +69,8 @@ const TESTED_SEPARATELY: &[&str] = &[
     crate::cluster_config::PAGE,
     crate::cluster_apply::PAGE,
     crate::fencing::PAGE,
+    crate::migration::PAGE,
+    crate::migration::COMPONENTS_PAGE,
     crate::reboot::PAGE,
     crate::volume_backup::PAGE,
     crate::volume_move::PAGE,
