@@ -151,7 +151,7 @@ pub fn gateway(cluster: &Cluster) {
     let k = |line: &str| kubectl.run(&format!("-n {n} {line}"));
     k("create deployment web --image=keelson.dev/web:1 --port=8080");
     k("expose deployment web --port=80 --target-port=8080");
-    let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/samples/gateway.yaml");
+    let sample = "../deploy/samples/gateway.yaml";
     k(&format!("apply -f {sample}"));
     let condition = |of: &str, kind: &str| {
         let result = k(&format!("get {of} -o jsonpath={{.status..conditions}}"));
