@@ -79,7 +79,8 @@ impl PodWorker {
     }
 
     /// Submits a status and returns its phase.
-    fn submit_status(&mut self, next: PodStatus) -> String {
+    fn submit_status(&mut self, mut next: PodStatus) -> String {
+        status::sort_containers(&mut next);
         let phase = next.phase.clone().unwrap_or_default();
         self.reporter.report(&self.pod, next);
         phase

@@ -141,6 +141,14 @@ pub(crate) fn generate(inputs: &PodStatusInputs<'_>) -> PodStatus {
     status
 }
 
+/// Sorts by name, as upstream does, because scripts select a container by its index. Init containers keep their order.
+pub(crate) fn sort_containers(status: &mut PodStatus) {
+    let lists = [&mut status.container_statuses, &mut status.ephemeral_container_statuses];
+    for list in lists.into_iter().flatten() {
+        list.sort_by(|a, b| a.name.cmp(&b.name));
+    }
+}
+
 fn is_failed(old: &PodStatus) -> bool {
     old.phase.as_deref() == Some("Failed")
 }

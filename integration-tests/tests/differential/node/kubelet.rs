@@ -111,7 +111,7 @@ fn pods() -> Vec<(&'static str, Value, &'static str)> {
         ),
         (
             "done",
-            json!({"restartPolicy": "Never", "containers": [shell("c", "exit 0"), shell("d", "exit 0")]}),
+            json!({"restartPolicy": "Never", "containers": [shell("d", "exit 0"), shell("c", "exit 0")]}),
             "Succeeded",
         ),
         (
