@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use api::networking::v1::Ingress;
 use api::{Object as _, ObjectKey};
 use hostnames::{
     HoldContext, HostLedger, HostPolicy, LEDGER_CONFIG_MAP, NAMESPACE, OwnershipTracker, POLICY_CONFIG_MAP,
 };
 
 use crate::cluster_view::ClusterView;
-use crate::gateways::SharedAddressPolicy;
+use crate::gateways::{GatewayApiObjects, SharedAddressPolicy};
 
 /// The administrator's policy and the ownership ledger. Nothing is served until it is known whether they exist.
 pub(crate) fn config_maps() -> [ObjectKey; 2] {
@@ -20,14 +21,15 @@ pub(crate) fn config_maps() -> [ObjectKey; 2] {
 pub fn compute_ownership(
     tracker: &mut OwnershipTracker,
     cluster: &dyn ClusterView,
+    ingresses: &[Arc<Ingress>],
+    objects: &GatewayApiObjects,
     has_pool: bool,
     ingress_ports: [u16; 2],
 ) -> SharedAddressPolicy {
     let [policy, ledger] = config_maps().map(|key| cluster.config_map(&key));
-    let ingresses = cluster.ingresses();
-    let mut claims = hostnames::claims::of_ingresses(&ingresses);
+    let mut claims = hostnames::claims::of_ingresses(ingresses);
     if !has_pool {
-        claims.extend(cluster.objects().hostname_claims());
+        claims.extend(objects.hostname_claims());
     }
     let ledger = ledger.as_deref().map(HostLedger::from_config_map);
     let recorded = ledger.map(|ledger| if has_pool { ledger.ingresses } else { ledger.all });

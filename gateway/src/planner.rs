@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use api::networking::v1::Ingress;
 use api::{Object as _, ObjectKey};
 use nginx::settings::{self, ControllerSettings};
 use nginx::support::AnnotationSupport;
@@ -106,7 +107,10 @@ impl Planner {
         annotated_secrets.lock().clear();
         let pool = cluster.config_map(&ObjectKey::new(POOL_CONFIG_MAP.0, POOL_CONFIG_MAP.1));
         let has_pool = pool.is_some_and(|map| map.data.as_ref().is_some_and(|data| data.contains_key("services")));
-        let sharing = ownership::compute_ownership(tracker, cluster, has_pool, self.ports);
+        // Listed once, because the caches change meanwhile. A host whose owner was not decided would count as taken.
+        let ingresses = cluster.ingresses();
+        let objects = cluster.objects();
+        let sharing = ownership::compute_ownership(tracker, cluster, &ingresses, &objects, has_pool, self.ports);
         let lookups = ClusterLookups {
             sharing: &sharing,
             service: &|key| cluster.service(key),
@@ -129,7 +133,7 @@ impl Planner {
             patterns,
             configs,
         };
-        let Translation { port_configs, statuses } = gateways::translate(cluster.objects(), &lookups, kept, read);
+        let Translation { port_configs, statuses } = gateways::translate(objects, &lookups, kept, read);
         let answers = cluster.config_map(&ObjectKey::new(CHALLENGES_CONFIG_MAP.0, CHALLENGES_CONFIG_MAP.1));
         let mut plan = RoutingPlan {
             port_configs,
@@ -153,7 +157,7 @@ impl Planner {
             },
             config_map: &|key| cluster.config_map(key),
         };
-        let mut problems = self.add_ingresses(&mut plan, cluster, read, &context);
+        let mut problems = self.add_ingresses(&mut plan, &ingresses, cluster, read, &context);
         problems.extend(invalid_settings);
         problems.extend(streams::add_to_plan(&mut plan, cluster, &self.services, has_pool));
         plan.prune_quic(self.has_http3);
@@ -172,13 +176,13 @@ impl Planner {
     fn add_ingresses(
         &self,
         plan: &mut RoutingPlan,
+        ingresses: &[Arc<Ingress>],
         cluster: &dyn ClusterView,
         read: &mut CertificateCache,
         context: &IngressBuildContext<'_>,
     ) -> HashSet<IngressProblem> {
-        let ours = cluster.ingresses();
         let mut problems = IngressProblems::default();
-        let mut table = build_table(&ours, context, &mut problems);
+        let mut table = build_table(ingresses, context, &mut problems);
         let mut port_errors = HashMap::new();
         for rule in distinct_rules(table.groups()) {
             let services = rule.action.choices.iter().filter_map(|choice| choice.service.as_ref());
@@ -209,7 +213,7 @@ impl Planner {
         };
         let (certificates, unread) = read.resolve_hosts(&table.secrets, find);
         let unread: HashMap<ObjectKey, String> = unread.into_iter().collect();
-        for ingress in &ours {
+        for ingress in ingresses {
             let tls = ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten());
             for name in tls.filter_map(|tls| tls.secret_name.as_deref()) {
                 let secret = ObjectKey::new(ingress.namespace(), name);
@@ -227,7 +231,7 @@ impl Planner {
         }
         table.secrets.retain(|host, _| certificates.contains_key(host));
         self.certificates.replace(certificates);
-        if !ours.is_empty() {
+        if !ingresses.is_empty() {
             let table = Arc::new(table);
             for (port, tls) in self.ports.into_iter().zip([None, Some(self.handshakes.clone())]) {
                 let port_config = plan.port_configs.entry(SocketKey::tcp(port)).or_default();
@@ -285,4 +289,80 @@ fn ingress_tls_config(certificates: &Arc<SniCertificates>) -> anyhow::Result<Arc
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.ticketer = rustls::crypto::ring::Ticketer::new()?;
     Ok(Arc::new(config))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use api::core::v1::{ConfigMap, Namespace, Secret, Service};
+    use api::discovery::v1::EndpointSlice;
+    use serde_json::json;
+
+    use super::*;
+    use crate::endpoints::NodeTopology;
+    use crate::gateways::GatewayApiObjects;
+
+    /// A cluster that has one more Ingress each time that they are listed.
+    struct GrowingCluster(Cell<usize>);
+
+    impl ClusterView for GrowingCluster {
+        fn ingresses(&self) -> Vec<Arc<Ingress>> {
+            self.0.set(self.0.get() + 1);
+            let ingress = |number| {
+                let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+                let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+                let ingress = json!({
+                    "metadata": {"namespace": "shop", "name": format!("web-{number}")},
+                    "spec": {"rules": [{"host": format!("web-{number}.test"), "http": {"paths": paths}}]},
+                });
+                Arc::new(serde_json::from_value(ingress).unwrap())
+            };
+            (0..self.0.get()).map(ingress).collect()
+        }
+
+        fn objects(&self) -> GatewayApiObjects {
+            GatewayApiObjects::default()
+        }
+
+        fn service(&self, _: &ObjectKey) -> Option<Arc<Service>> {
+            None
+        }
+
+        fn secret(&self, _: &ObjectKey) -> Option<Arc<Secret>> {
+            None
+        }
+
+        fn config_map(&self, _: &ObjectKey) -> Option<Arc<ConfigMap>> {
+            None
+        }
+
+        fn namespace(&self, _: &str) -> Option<Arc<Namespace>> {
+            None
+        }
+
+        fn slices(&self, _: &ObjectKey) -> Vec<Arc<EndpointSlice>> {
+            Vec::new()
+        }
+
+        fn auth_secret(&self, _: &ObjectKey) -> Option<Arc<Secret>> {
+            None
+        }
+
+        fn gateway_service(&self, _: &ObjectKey) -> Option<Arc<Service>> {
+            None
+        }
+
+        fn topology(&self) -> NodeTopology {
+            NodeTopology::default()
+        }
+    }
+
+    #[test]
+    fn ingress_that_arrives_during_a_plan_is_not_rejected() {
+        let planner = Planner::new([80, 443], false, None, Arc::default()).unwrap();
+        let problems = planner.plan(&GrowingCluster(Cell::new(0))).problems;
+        let reasons = Vec::from_iter(problems.iter().map(|problem| problem.reason));
+        assert_eq!(reasons, ["NoSuchBackend"]);
+    }
 }

@@ -160,9 +160,12 @@ impl FakeCluster {
 
     fn sharing(&self) -> SharedAddressPolicy {
         let ports = [self.port.as_ref().map_or(80, testing::ReservedPort::number), 443];
+        let snapshot = self.snapshot();
         gateway::ownership::compute_ownership(
             &mut hostnames::OwnershipTracker::default(),
-            &self.snapshot(),
+            &snapshot,
+            &snapshot.ingresses,
+            &snapshot.objects,
             self.has_pool,
             ports,
         )
