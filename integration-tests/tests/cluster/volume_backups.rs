@@ -291,6 +291,7 @@ fn restore_in_place(fixture: &Fixture, original: &str) {
         annotations().to_string().contains("must be confirmed again")
     });
     assert!(fixture.volume("list").contains("restore failing"));
+    assert!(fixture.volume("restore --lost --yes").contains("not lost"));
     fixture.volume(&format!("restore {DATA} --cancel"));
     fixture.wait_for_pod("node-1");
     assert_eq!(fixture.in_pod("cat /data/newer; rm /data/newer"), "newer\n");
@@ -389,6 +390,27 @@ fn missing_data(fixture: &Fixture, original: &str) {
     });
     let output = fixture.volume("restore --lost --yes");
     assert!(!output.contains("deletes") && !output.contains(DISK), "{output}");
+    fixture.wait_for_pod("node-1");
+    assert_eq!(shell(&path, DESCRIBE), original);
+
+    eprintln!("--- a cluster from an old backup repeats a request for a volume that it has lost");
+    let request = json!({
+        "id": "fedcba9876543210",
+        "repository": fixture.repository_of(DATA),
+        "snapshot": "0".repeat(64),
+        "takenAt": "2020-01-01T00:00:00Z",
+        "bytes": 1,
+        "existingData": {"deleteIfUnchangedSince": "2020-01-01T00:00:00Z"},
+    });
+    let name = path.file_name().expect("a name").to_string_lossy();
+    fixture.cluster.kill("node-1", "kubelet");
+    fs::remove_dir_all(&path).expect("remove the volume");
+    fixture.kubectl(&format!("annotate pv {name} 'keelson.dev/restore={request}'"));
+    fixture.cluster.keelson(&["up"]);
+    eventually("the restore is refused", || {
+        fixture.volume_of(DATA).to_string().contains("data was lost")
+    });
+    assert!(fixture.volume("restore --lost --yes").contains("deletes the pod app-0"));
     fixture.wait_for_pod("node-1");
     assert_eq!(shell(&path, DESCRIBE), original);
 }

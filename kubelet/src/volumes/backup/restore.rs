@@ -26,6 +26,7 @@ use crate::volumes::{loop_devices, moves, quota};
 use crate::walk::{self, MountHandling};
 
 const IN_USE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const IN_USE_TIMEOUT: Duration = Duration::from_mins(10);
 
 pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: RepositoryAccess) -> anyhow::Result<()> {
     ensure!(
@@ -43,6 +44,10 @@ pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: Reposit
     on_own_thread(move || download(&thread_job, &thread_request, &access)).await??;
     drop(slot);
 
+    let deadline = match request.existing_data {
+        ExistingData::DeleteIfUnchangedSince(limit) => limit,
+        _ => Timestamp::now() + IN_USE_TIMEOUT,
+    };
     loop {
         job.check_cancelled()?;
         // An API outage must not discard the download.
@@ -52,6 +57,7 @@ pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: Reposit
             if on_own_thread(move || exchange_if_unused(&thread_job, &object, &request)).await?? {
                 return Ok(());
             }
+            ensure!(Timestamp::now() <= deadline, "a pod still uses the volume; delete it");
         }
         tokio::time::sleep(IN_USE_POLL_INTERVAL).await;
     }
@@ -181,6 +187,11 @@ impl Download<'_> {
 /// Fails unless the operator has agreed to replace what is at `path` now.
 fn check_existing_data(path: &Path, agreed: ExistingData) -> anyhow::Result<()> {
     match agreed {
+        // A restored cluster repeats the request, although the lost data may have newer backups.
+        ExistingData::DeleteIfUnchangedSince(limit) if !path.try_exists()? => ensure!(
+            Timestamp::now() <= limit,
+            "the volume's data was lost after the restore was requested, so it must be confirmed again"
+        ),
         _ if !path.try_exists()? => (),
         ExistingData::SetAside => (),
         ExistingData::Unexpected => {
@@ -215,9 +226,6 @@ fn last_change(path: &Path) -> io::Result<i64> {
 fn exchange_if_unused(job: &Job, object: &PersistentVolume, request: &RestoreRequest) -> anyhow::Result<bool> {
     let volume = &job.volume;
     if !job.context.volumes.fence(object, &volume.path) {
-        if let ExistingData::DeleteIfUnchangedSince(limit) = request.existing_data {
-            ensure!(Timestamp::now() <= limit, "a pod still uses the volume");
-        }
         return Ok(false);
     }
     if volume.is_device && volume.path.exists() {
@@ -261,7 +269,8 @@ mod tests {
         let until = ExistingData::DeleteIfUnchangedSince;
         for (path, agreed, is_allowed) in [
             (missing.as_path(), ExistingData::Unexpected, true),
-            (missing.as_path(), until(Timestamp::UNIX_EPOCH), true),
+            (missing.as_path(), until(Timestamp::MAX), true),
+            (missing.as_path(), until(Timestamp::UNIX_EPOCH), false),
             (present, ExistingData::Unexpected, false),
             (present, ExistingData::SetAside, true),
             (present, until(Timestamp::MAX), true),

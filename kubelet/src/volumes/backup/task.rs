@@ -12,7 +12,7 @@ use daemon::backoff::Backoff;
 use jiff::Timestamp;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
 use local_volumes::moves::{MovePhase, MoveRequest};
-use local_volumes::restore::{RestoreRequest, RestoreStatus};
+use local_volumes::restore::{ExistingData, RestoreRequest, RestoreStatus};
 use local_volumes::{JsonAnnotation as _, Progress};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -325,6 +325,10 @@ impl VolumeTask {
                 tracing::warn!(error = message, volume = job.name, "a volume restore failed");
             }
             Some(_) => (),
+        }
+        if error.is_some() && request.existing_data != ExistingData::SetAside {
+            // `keelson volume restore --lost` depends on it, and no backup updates it during a restore.
+            self.backup_status.has_no_data = !self.has_data().await;
         }
         self.next_restore_attempt = Instant::now() + self.restore_backoff.next_delay();
         self.restore_status = Some(RestoreStatus {

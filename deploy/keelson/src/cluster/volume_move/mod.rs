@@ -109,7 +109,7 @@ pub async fn cancel(api: &ApiClient, objects: &ClusterObjects, volumes: &[&str])
     for request in requests {
         let too_late = || {
             format!(
-                "too late to cancel: {} has the data; move it back afterwards",
+                "too late to cancel: {0} has the data; move it back afterwards, or if {0} is lost, delete its Node",
                 request.target
             )
         };

@@ -8,7 +8,7 @@ mod plan;
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use local_volumes::backup::BackupStatus;
-use local_volumes::restore::RestoreRequest;
+use local_volumes::restore::{ExistingData, RestoreRequest};
 use local_volumes::state::CREATED_CONDITION;
 use serde_json::Value;
 
@@ -117,8 +117,9 @@ impl Planner<'_> {
             !points.is_empty(),
             "{source} has no backups; see `keelson volume backups`"
         );
-        let point = plan::choose_point(&points, own, self.choice(), Timestamp::now())
-            .with_context(|| format!("{source} has no such backup; see `keelson volume backups {source}`"))?;
+        let point = plan::choose_point(&points, own, self.choice(), Timestamp::now()).with_context(|| {
+            format!("{source} has no such backup; choose one from `keelson volume backups {source}` with --backup")
+        })?;
         if own == Some(&point.repository) && points.iter().any(|other| other.repository != point.repository) {
             output::line(format_args!(
                 "note: a deleted claim of this name also has backups; see `keelson volume backups {source}`"
@@ -158,14 +159,23 @@ impl Planner<'_> {
     }
 
     fn plan_if_lost(&self, volume: &LocalVolume) -> Result<Option<Restore>> {
-        let status: BackupStatus = volume.annotation().unwrap_or_default();
         let pending = RestoreRequest::pending_in_object(&volume.object);
         let is_node_ready = self.placement.is_ready(&volume.node);
-        if is_node_ready && !status.has_no_data && pending.is_none() {
+        if !plan::is_lost(volume, is_node_ready) {
+            if pending.is_some() {
+                let claim = volume.claim();
+                output::line(format_args!(
+                    "{claim}: not lost, but it has an unfinished restore; restore it by name, or run `keelson volume restore {claim} --cancel`"
+                ));
+            }
             return Ok(None);
         }
-        // An interrupted restore continues with the backup that was chosen for it.
-        let (repository, choice) = match &pending {
+        // An interrupted restore continues with the backup that was chosen for it, unless it was to replace data that
+        // has been lost since. That data may have newer backups.
+        let interrupted = pending
+            .as_ref()
+            .filter(|request| !matches!(request.existing_data, ExistingData::DeleteIfUnchangedSince(_)));
+        let (repository, choice) = match interrupted {
             Some(request) if self.arguments.before.is_none() => {
                 let repository = request.repository.parse().map_err(anyhow::Error::msg)?;
                 (repository, PointChoice::Id(&request.snapshot))

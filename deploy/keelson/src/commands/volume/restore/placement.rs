@@ -23,6 +23,15 @@ pub(super) struct Location {
 }
 
 impl Location {
+    #[cfg(test)]
+    pub(super) fn on(node: &str) -> Self {
+        Self {
+            node: node.into(),
+            hostname: node.into(),
+            directory: "/volumes".into(),
+        }
+    }
+
     /// The fields of a PersistentVolume that put it here, as a merge patch.
     pub(super) fn patch_for(&self, volume: &str) -> Value {
         let on_host = json!({"key": HOSTNAME_LABEL, "operator": "In", "values": [self.hostname]});

@@ -1,14 +1,15 @@
 //! What a restore will do, and how that is put to the operator.
 
 use anyhow::{Result, ensure};
+use diagnosis::Json;
 use jiff::{SignedDuration, Timestamp};
 use local_volumes::backup::BackupStatus;
-use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION};
+use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION, RestoreRequest};
 use serde_json::Value;
 use volume_backup::{RepositoryPath, Snapshot};
 
 use super::placement::{Location, Placement};
-use crate::cluster::workloads::controller;
+use crate::cluster::workloads::{controller, has_condition};
 use crate::commands::volume::claims::{ClaimName, LocalVolume};
 use crate::commands::volume::format;
 use crate::commands::volume::repositories::RestorePoint;
@@ -33,7 +34,8 @@ pub(super) enum PointChoice<'a> {
     },
 }
 
-/// `points` are sorted by time. Those in `own`, the repository of the claim that now has the name, come first.
+/// `points` are sorted by time. If a claim now has the name, `own` is its repository, and a backup of an earlier claim
+/// with that name can be chosen only by its ID.
 pub(super) fn choose_point<'a>(
     points: &'a [RestorePoint],
     own: Option<&RepositoryPath>,
@@ -42,12 +44,20 @@ pub(super) fn choose_point<'a>(
 ) -> Option<&'a RestorePoint> {
     let is_match = |point: &&RestorePoint| match choice {
         PointChoice::Id(id) => Snapshot::is_id(id) && point.snapshot.id.starts_with(&id.to_ascii_lowercase()),
-        PointChoice::Newest { before } => point.snapshot.time <= before.unwrap_or(now + MAX_CLOCK_SKEW),
+        PointChoice::Newest { before } => {
+            own.is_none_or(|own| *own == point.repository)
+                && point.snapshot.time <= before.unwrap_or(now + MAX_CLOCK_SKEW)
+        }
     };
-    let matching = || points.iter().filter(is_match);
-    matching()
-        .rfind(|point| Some(&point.repository) == own)
-        .or_else(|| matching().next_back())
+    points.iter().rfind(is_match)
+}
+
+/// Whether `--lost` restores the volume. An unfinished restore in place is no reason: the volume may have been in use
+/// since, and what was written meanwhile is in no backup.
+pub(super) fn is_lost(volume: &LocalVolume, is_node_ready: bool) -> bool {
+    let is_relocating = RestoreRequest::pending_in_object(&volume.object)
+        .is_some_and(|request| request.existing_data == ExistingData::SetAside);
+    !is_node_ready || has_no_data(volume) || is_relocating
 }
 
 pub(super) fn check_fits(volume: &LocalVolume, point: &RestorePoint) -> Result<()> {
@@ -123,11 +133,10 @@ impl Restore {
         let Target::Existing(volume) = &self.target else {
             return false;
         };
-        let has_no_data = has_no_data(volume);
-        let mut containers = pod["status"]["containerStatuses"].as_array().into_iter().flatten();
-        let is_running = containers.any(|container| container["state"]["running"].is_object());
         match pod["spec"]["nodeName"].as_str() {
-            Some(node) if node == self.location.node => node == volume.node && (is_running || !has_no_data),
+            Some(node) if node == self.location.node => {
+                node == volume.node && (has_mounted_volumes(pod) || !has_no_data(volume))
+            }
             node => node.is_some(),
         }
     }
@@ -160,6 +169,16 @@ impl Restore {
         }
         lines.join("\n  ")
     }
+}
+
+/// A pod keeps its mounts while its containers are stopped.
+fn has_mounted_volumes(pod: &Value) -> bool {
+    let status = &pod["status"];
+    let mut containers = status["containerStatuses"]
+        .items()
+        .iter()
+        .chain(status["initContainerStatuses"].items());
+    has_condition(pod, "PodReadyToStartContainers") || containers.any(|container| container["containerID"].is_string())
 }
 
 fn has_no_data(volume: &LocalVolume) -> bool {
@@ -205,6 +224,8 @@ fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placem
 
 #[cfg(test)]
 mod tests {
+    use local_volumes::JsonAnnotation as _;
+    use serde_json::json;
     use volume_backup::VolumeDescription;
 
     use super::*;
@@ -249,9 +270,9 @@ mod tests {
         for (own, choice, expected) in [
             (Some("own"), newest(None), "b"),
             (None, newest(None), "c"),
-            (Some("new"), newest(None), "c"),
-            (Some("own"), newest(Some(1)), "a"),
-            (Some("own"), newest(Some(0)), ""),
+            (Some("new"), newest(None), ""),
+            (Some("own"), newest(Some(1)), ""),
+            (None, newest(Some(1)), "a"),
             (Some("own"), PointChoice::Id("CCCCCCCC"), "c"),
             (Some("own"), PointChoice::Id("dddddddd"), "d"),
             (Some("own"), PointChoice::Id(""), ""),
@@ -262,6 +283,67 @@ mod tests {
                 expected,
                 "{choice:?}"
             );
+        }
+    }
+
+    fn annotated_volume(has_no_data: bool, pending: Option<ExistingData>) -> LocalVolume {
+        let status = BackupStatus {
+            has_no_data,
+            ..Default::default()
+        };
+        let request = pending.map(|existing_data| RestoreRequest {
+            id: "1".into(),
+            repository: repository("own").to_string(),
+            snapshot: "a".into(),
+            taken_at: hour(1),
+            bytes: 1,
+            existing_data,
+        });
+        let annotations =
+            json!({BackupStatus::KEY: status.to_text(), RestoreRequest::KEY: request.map(|request| request.to_text())});
+        LocalVolume {
+            object: json!({"metadata": {"annotations": annotations}}),
+            name: "pvc-1".into(),
+            node: "a".into(),
+            repository: repository("own"),
+        }
+    }
+
+    #[test]
+    fn volume_with_data_on_a_ready_node_is_not_lost() {
+        let in_place = Some(ExistingData::DeleteIfUnchangedSince(hour(1)));
+        for (is_node_ready, has_no_data, pending, expected) in [
+            (true, false, None, false),
+            (true, false, in_place, false),
+            (true, false, Some(ExistingData::Unexpected), false),
+            (true, false, Some(ExistingData::SetAside), true),
+            (true, true, in_place, true),
+            (false, false, in_place, true),
+        ] {
+            let volume = annotated_volume(has_no_data, pending);
+            assert_eq!(is_lost(&volume, is_node_ready), expected, "{}", volume.object);
+        }
+    }
+
+    #[test]
+    fn only_a_pod_that_never_mounted_the_missing_data_is_kept() {
+        let restore = Restore {
+            point: point("a", "own", 1),
+            location: Location::on("a"),
+            target: Target::Existing(Box::new(annotated_volume(true, None))),
+        };
+        let crashed = json!([{"containerID": "containerd://1", "state": {"waiting": {}}}]);
+        for (status, expected) in [
+            (json!({"containerStatuses": [{"state": {"waiting": {}}}]}), false),
+            (json!({"containerStatuses": crashed}), true),
+            (json!({"initContainerStatuses": crashed}), true),
+            (
+                json!({"conditions": [{"type": "PodReadyToStartContainers", "status": "True"}]}),
+                true,
+            ),
+        ] {
+            let pod = json!({"spec": {"nodeName": "a"}, "status": status});
+            assert_eq!(restore.must_delete(&pod), expected, "{status}");
         }
     }
 
