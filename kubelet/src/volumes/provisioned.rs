@@ -18,8 +18,6 @@ use crate::walk;
 
 /// The annotation that marks these volumes.
 const PROVISIONER_ANNOTATION: (&str, &str) = (local_volumes::PROVISIONED_BY, local_volumes::PROVISIONER);
-/// The Node annotation with the directory of its volumes.
-const VOLUMES_DIR_ANNOTATION: &str = "keelson.dev/volumes";
 /// Device sizes are rounded up to this.
 const PAGE_SIZE: u64 = 4096;
 
@@ -27,7 +25,18 @@ const PAGE_SIZE: u64 = 4096;
 /// node reset tools wipe.
 pub(crate) fn node_annotation(kubelet: &Path) -> (String, String) {
     let directory = kubelet.parent().unwrap_or(kubelet).join("keelson/volumes");
-    (VOLUMES_DIR_ANNOTATION.to_owned(), directory.display().to_string())
+    (
+        local_volumes::VOLUMES_DIRECTORY.to_owned(),
+        directory.display().to_string(),
+    )
+}
+
+/// A file next to a volume, on its file system, which no pod can reach.
+pub(super) fn hidden_sibling(volume: &Path, suffix: &str) -> PathBuf {
+    volume.with_file_name(format!(
+        ".{}.{suffix}",
+        volume.file_name().unwrap_or_default().display()
+    ))
 }
 
 /// A volume that this kubelet creates and removes: a directory, or a file that backs a block device.

@@ -19,8 +19,6 @@ use super::PROVISIONED_BY;
 
 /// The parent directory of volumes, unless the class or the node overrides it.
 const DEFAULT_ROOT: &str = "/var/lib/keelson/volumes";
-/// The node annotation that overrides it.
-const ROOT_ANNOTATION: &str = "keelson.dev/volumes";
 /// The class parameter that overrides it.
 const ROOT_PARAMETER: &str = "path";
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -137,7 +135,7 @@ pub(super) fn named_volume(
 /// The parent directory of the class's volumes on the node.
 pub(crate) fn volumes_directory<'a>(class: Option<&'a StorageClass>, node: &'a Node) -> &'a str {
     let of_class = class.and_then(|class| class.parameters.as_ref()?.get(ROOT_PARAMETER));
-    let root = of_class.or_else(|| node.annotations().get(ROOT_ANNOTATION));
+    let root = of_class.or_else(|| node.annotations().get(local_volumes::VOLUMES_DIRECTORY));
     root.map_or(DEFAULT_ROOT, |root| root.trim_end_matches('/'))
 }
 

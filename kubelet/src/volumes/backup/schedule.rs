@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use daemon::backoff::BackoffSchedule;
 use jiff::{SignedDuration, Timestamp};
 use local_volumes::backup::{BackupPolicy, CompletedBackup};
 
@@ -34,8 +35,8 @@ pub(super) fn needs_full_read(previous: Option<&CompletedBackup>, now: Timestamp
 
 /// `failures` counts those in a row.
 pub(super) fn retry_delay(policy: &BackupPolicy, failures: u32) -> Duration {
-    let delay = FIRST_RETRY.saturating_mul(2u32.saturating_pow(failures.saturating_sub(1)));
-    delay.min(LAST_RETRY).min(Duration::from_secs(policy.interval_seconds))
+    let delay = BackoffSchedule::new(FIRST_RETRY, LAST_RETRY).delay_after(failures);
+    delay.min(Duration::from_secs(policy.interval_seconds))
 }
 
 #[cfg(test)]

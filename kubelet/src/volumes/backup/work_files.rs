@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use crate::volumes::provisioned::ProvisionedVolume;
+use crate::volumes::provisioned::{ProvisionedVolume, hidden_sibling};
 use crate::volumes::quota;
 use crate::{state_file, walk};
 
@@ -24,14 +24,9 @@ impl WorkFiles {
         }
     }
 
-    fn sibling(&self, suffix: &str) -> PathBuf {
-        let name = self.volume.file_name().unwrap_or_default().display();
-        self.volume.with_file_name(format!(".{name}.{suffix}"))
-    }
-
     /// Exists while a job runs. Its path is the same for every backup, because restic finds the previous one by it.
     pub(super) fn directory(&self) -> PathBuf {
-        self.sibling("backup")
+        hidden_sibling(&self.volume, "backup")
     }
 
     /// The copy that is backed up, or the data that is being restored.
@@ -46,7 +41,7 @@ impl WorkFiles {
 
     /// Exists from before the first hook of a backup until after the last.
     pub(super) fn hook_marker(&self) -> PathBuf {
-        self.sibling("hooks")
+        hidden_sibling(&self.volume, "hooks")
     }
 
     pub(super) fn create_directory(&self, volume: &ProvisionedVolume) -> io::Result<()> {
@@ -74,7 +69,7 @@ impl WorkFiles {
     /// Whether the request was carried out, or replaced by a later one. A cluster that is restored from its own backup
     /// can repeat it.
     pub(super) fn has_handled(&self, request_id: &str) -> bool {
-        let records: Vec<RestoreRecord> = state_file::read(&self.sibling("restores"));
+        let records: Vec<RestoreRecord> = state_file::read(&hidden_sibling(&self.volume, "restores"));
         let Ok(volume) = self.volume.symlink_metadata() else {
             return false;
         };
@@ -86,7 +81,7 @@ impl WorkFiles {
 
     /// Called before the data takes the volume's place, so that nothing can fail after that.
     pub(super) fn record_restore(&self, request_id: &str) -> io::Result<()> {
-        let path = self.sibling("restores");
+        let path = hidden_sibling(&self.volume, "restores");
         let mut records: Vec<RestoreRecord> = state_file::read(&path);
         records.retain(|record| record.request_id != request_id);
         let record = RestoreRecord {
@@ -111,7 +106,7 @@ struct RestoreRecord {
 pub(in crate::volumes) fn remove_all(volume: &Path) -> io::Result<()> {
     let files = WorkFiles::of(volume);
     files.remove_directory()?;
-    for path in [files.hook_marker(), files.sibling("restores")] {
+    for path in [files.hook_marker(), hidden_sibling(&files.volume, "restores")] {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => (),

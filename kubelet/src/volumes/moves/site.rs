@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use local_volumes::moves::is_valid_id;
 
-use crate::volumes::provisioned::ProvisionedVolume;
+use crate::volumes::provisioned::{ProvisionedVolume, hidden_sibling};
 use crate::volumes::{backup, loop_devices, quota};
 use crate::walk;
 
@@ -169,13 +169,6 @@ pub(in crate::volumes) fn remove_record(volume: &Path) -> io::Result<()> {
 
 fn record_path(volume: &Path) -> PathBuf {
     hidden_sibling(volume, "moved")
-}
-
-fn hidden_sibling(volume: &Path, suffix: &str) -> PathBuf {
-    volume.with_file_name(format!(
-        ".{}.{suffix}",
-        volume.file_name().unwrap_or_default().display()
-    ))
 }
 
 /// A note is the target of a symlink, which is created atomically and needs no free block.

@@ -169,12 +169,17 @@ pub fn start() -> Result<()> {
         problem: None,
         ..schedule::read_record()?.unwrap_or_default()
     })?;
-    load()?.map_or(Ok(()), |(_, config)| volume_backups::create_directory(&config))?;
+    let (_, config) = load()?.context("this is no control plane node")?;
+    let settings = config
+        .backup
+        .clone()
+        .context("the key `backup` has just been removed")?;
+    volume_backups::create_directory(&config)?;
     output::note("taking a backup");
     schedule::run_service()?;
     let directory = schedule::read_record()?.unwrap_or_default().directory;
     output::line(format_args!("backup written to {directory}; daily backups are enabled"));
-    let job = job()?.context("the key `backup` has just been removed")?;
+    let job = job_for(settings, &config);
     if let Some(keep) = job.keep {
         output::line(format_args!(
             "from the next daily run on, all but the newest {keep} backups are deleted"
@@ -185,7 +190,7 @@ pub fn start() -> Result<()> {
             "warning: the backups contain the cluster's private keys and are not encrypted; set backup.passphraseFile",
         );
     }
-    if let Some(volumes) = load()?.as_ref().and_then(|(_, config)| config.volume_backups()) {
+    if let Some(volumes) = config.volume_backups() {
         output::line(format_args!(
             "volumes are backed up every {}, the first time within 10 minutes; see `keelson volume list`",
             volumes.interval
