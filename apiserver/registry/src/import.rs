@@ -25,7 +25,7 @@ pub struct Importer {
     runtime_config: RuntimeConfig,
     /// The CRDs that were imported so far, by name.
     definitions: HashMap<String, Arc<CompiledCrd>>,
-    /// Validation takes most of the time, and is needed only before the API is closed.
+    /// Validation and the comparison of templates take most of the time, and are needed only before the API is closed.
     validates: bool,
     empty_store: MemoryStore,
 }
@@ -80,9 +80,9 @@ impl Importer {
         let mut object = convert::to_storage(kind, object);
 
         // Otherwise the first update would add the defaults, and look like a change of the spec.
-        let template = object.at("/spec/template").cloned();
+        let template = object.at("/spec/template").filter(|_| self.validates).cloned();
         kind.strategy.default(&mut object);
-        if template.as_ref() != object.at("/spec/template") {
+        if template.is_some_and(|template| Some(&template) != object.at("/spec/template")) {
             problems.push(ImportProblem::TemplateChanged);
         }
         let gates = kind.gated_fields.disabled_gates(&object).into_iter();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use diagnosis::Json;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -16,6 +17,19 @@ pub const OBSERVATION_PERIOD: Duration = Duration::from_secs(12);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const PRESSURE_CONDITIONS: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
 pub const OVERRIDE_ADVICE: &str = "if that is intended or unrelated, add --ignore-workloads";
+
+/// The PersistentVolumeClaims of a pod, including those of its ephemeral volumes.
+pub fn claim_names(pod: &Value) -> Vec<String> {
+    let mut names = Vec::new();
+    for volume in pod["spec"]["volumes"].items() {
+        if let Some(name) = volume["persistentVolumeClaim"]["claimName"].as_str() {
+            names.push(name.to_owned());
+        } else if volume["ephemeral"].is_object() {
+            names.push(format!("{}-{}", pod.name(), volume["name"].text()));
+        }
+    }
+    names
+}
 
 #[derive(clap::Args)]
 pub struct WorkloadsFlag {

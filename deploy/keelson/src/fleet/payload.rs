@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 
 use super::remote::{Remote, STAGE_DIR};
 use super::ssh::quote;
@@ -24,7 +24,7 @@ pub struct Payload {
     signed: Option<Vec<PathBuf>>,
     verification: Verification,
     /// A component that the release lacks.
-    pub missing: Option<UpgradeComponent>,
+    missing: Option<UpgradeComponent>,
 }
 
 /// Fetches and verifies the release for all platforms, so that no host changes unless there are files for each.
@@ -73,6 +73,22 @@ pub fn prepare_named(
         Verification::NoKey
     };
     prepare(&[source.to_owned()], platforms, &flags.or(default), work)
+}
+
+/// [`prepare`] for the binaries next to this `keelson`, which are used without `--release`.
+pub fn prepare_own(platforms: &[Platform], work: &Path) -> Result<BTreeMap<Platform, Payload>> {
+    let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
+    prepare(&[own.with_file_name("")], platforms, &Verification::NoKey, work)
+        .context("give a release for these hosts with --release")
+}
+
+/// A new node needs every binary. Packages name what they need themselves.
+pub fn ensure_complete(payloads: &BTreeMap<Platform, Payload>) -> Result<()> {
+    let mut binaries = payloads.values().filter(|payload| payload.format().is_none());
+    if let Some(component) = binaries.find_map(|payload| payload.missing) {
+        bail!("the release has no {component}; give a directory with all of its files with --release");
+    }
+    Ok(())
 }
 
 impl Payload {

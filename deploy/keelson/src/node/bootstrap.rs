@@ -7,16 +7,13 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::host_state;
+use super::host_state::{self, RESTORE_FILE, STORE_DIR};
 use crate::config::arguments;
 use crate::config::daemons::{API_SERVER, environment};
 use crate::pki;
 
 /// kube-apiserver deletes it at its next start, whether or not it has data.
 const REQUEST_FILE: &str = "/var/lib/kube-apiserver/bootstrap";
-
-/// The snapshot that `keelson restore` leaves for the API server's next start.
-const RESTORE_FILE: &str = "/var/lib/kube-apiserver/restore";
 
 /// Whether this host was set up as a control plane node, but has no data to start from.
 pub fn is_data_missing() -> bool {
@@ -26,7 +23,7 @@ pub fn is_data_missing() -> bool {
     flag("--raft-id").is_some()
         && flag("--data-dir").is_none()
         && !host_state::has_data(Path::new("/"))
-        && !Path::new(RESTORE_FILE).exists()
+        && !Path::new(STORE_DIR).join(RESTORE_FILE).exists()
 }
 
 /// Lets the API server that `start` starts create a cluster, and no later one.

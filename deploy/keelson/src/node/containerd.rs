@@ -31,9 +31,10 @@ pub fn cgroup_driver(kubelet: &str) -> CgroupDriver {
         && let Ok(effective) = containerd_config::effective()
     {
         // Its pods may still be running. That file is not the truth, because upstream's kubelet asks the runtime.
-        return match effective.to_string().contains("SystemdCgroup = true") {
-            true => CgroupDriver::Systemd,
-            false => CgroupDriver::Cgroupfs,
+        return if edit::has_systemd_cgroups(&effective) {
+            CgroupDriver::Systemd
+        } else {
+            CgroupDriver::Cgroupfs
         };
     }
     choose_driver(&containerd, kubelet, host::has_systemd_cgroups())

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
@@ -10,8 +11,19 @@ use super::bundle::NodeDescription;
 use crate::config::arguments;
 use crate::pki::kubeconfig;
 
+/// kube-apiserver's data directory.
+pub const STORE_DIR: &str = "/var/lib/kube-apiserver";
 /// The directories in which kube-apiserver keeps the store.
 pub const STORE_PARTS: [&str; 3] = ["raft", "snap", "state"];
+/// The snapshot in the data directory that kube-apiserver loads at its next start.
+pub const RESTORE_FILE: &str = "restore";
+
+/// Gives a file in the data directory to kube-apiserver's user. systemd changes the owner of the contents only if that
+/// of the directory is wrong.
+pub fn inherit_owner(file: &Path) -> std::io::Result<()> {
+    let directory = std::fs::metadata(file.parent().unwrap_or(file))?;
+    chown(file, Some(directory.uid()), Some(directory.gid()))
+}
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum InitMode {

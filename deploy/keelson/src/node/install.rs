@@ -37,7 +37,6 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
     containerd::import_pause_image(&programs).await?;
     units::start(machine, gateway.unit())?;
     gateway.apply();
-    renewal::TIMER.install()?;
     renewal::TIMER.enable()?;
     report_firewalls(&programs);
     Ok(())

@@ -58,7 +58,6 @@ pub fn enable_manifests() -> Result<()> {
 pub fn reconcile(keys: &SealedKeys) -> Result<()> {
     if keys.backup.is_set() && !BACKUP_TIMER.is_enabled() {
         files::write_file(BACKUP_TIMER_MARK, Some(""), true)?;
-        BACKUP_TIMER.install()?;
         BACKUP_TIMER.enable()?;
     } else if !keys.backup.is_set() && Path::new(BACKUP_TIMER_MARK).exists() {
         if BACKUP_TIMER.is_enabled() {

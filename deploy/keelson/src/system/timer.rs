@@ -30,8 +30,9 @@ impl SystemdTimer {
         host::run("systemctl", &["is-enabled", "--quiet", &format!("{}.timer", self.name)]).is_ok()
     }
 
-    /// Enables and starts the timer.
+    /// Installs, enables and starts the timer.
     pub fn enable(&self) -> Result<()> {
+        self.install()?;
         let timer = format!("{}.timer", self.name);
         host::run("systemctl", &["enable", "--quiet", "--now", &timer]).map(drop)
     }

@@ -112,7 +112,7 @@ fn kubeadm_1_34_is_migrated_by_the_manual() {
         assert_eq!(host.sh("find /etc /usr/local /var/lib -xdev -name '*keelson*'"), "");
     }
 
-    eprintln!("--- to Keelson for good, with 10,000 objects");
+    eprintln!("--- to Keelson permanently, with 10,000 objects");
     cluster.run(CREATE_OBJECTS);
     cluster.run(START);
     cluster.hosts[0].sh("touch /var/lib/etcd/snapshot.db");

@@ -20,7 +20,6 @@ use crate::fleet::{in_parallel, rolling, ssh};
 use crate::node::ADMIN_KUBECONFIG;
 use crate::pki;
 use crate::release::platform::Platform;
-use crate::release::source::Verification;
 use crate::system::output::{self, Progress};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -64,22 +63,15 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
         );
     }
     if arguments.release.is_none() {
-        let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
         let needed = Vec::from_iter(
             platforms
                 .iter()
                 .zip(&plan.hosts)
                 .filter_map(|(platform, plan)| plan.upload.then_some(*platform)),
         );
-        payloads = payload::prepare(&[own.with_file_name("")], &needed, &Verification::NoKey, work.path())
-            .context("give a release for these hosts with --release")?;
+        payloads = payload::prepare_own(&needed, work.path())?;
     }
-    if let Some(component) = payloads
-        .values()
-        .find_map(|payload| payload.missing.filter(|_| payload.format().is_none()))
-    {
-        bail!("the release has no {component}; give a directory with all binaries or packages with --release");
-    }
+    payload::ensure_complete(&payloads)?;
     let mut hosts = Vec::from_iter(selected.iter().enumerate().map(|(index, host)| Target {
         host,
         remote: &remotes[index],

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{BufWriter, Write};
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -23,14 +23,12 @@ use super::files::{BackupFile, CLUSTER_DIR, CONFIG_DIR};
 use super::{retention, schedule};
 use crate::commands::member::MembershipClient;
 use crate::commands::{manifests, setup};
+use crate::node::host_state::{self, RESTORE_FILE, STORE_DIR};
 use crate::node::{self, NodeList, STORE_PARTS};
 use crate::pki;
 use crate::system::{host, output};
 
-/// The store's directory.
-const STORE_DIR: &str = "var/lib/kube-apiserver";
-/// The snapshot that kube-apiserver loads at startup, and its name while it is being written.
-const SNAPSHOT_FILE: &str = "restore";
+/// The name of [`RESTORE_FILE`] while it is being written.
 const PARTIAL_SNAPSHOT_FILE: &str = "restore.part";
 /// In stop order. A backup that waits for the API would displace an older one before the restore has been verified.
 const CONTROL_PLANE_UNITS: [&str; 4] = [
@@ -70,7 +68,7 @@ impl ExistingState {
         Self {
             authority: fs::read(root.join(CONFIG_DIR).join("pki/ca.crt")).ok(),
             is_first: root.join(CLUSTER_DIR).join("machines.json").exists(),
-            has_data: STORE_PARTS.iter().any(|part| root.join(STORE_DIR).join(part).exists()),
+            has_data: STORE_PARTS.iter().any(|part| store_dir(root).join(part).exists()),
         }
     }
 }
@@ -164,7 +162,7 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
     let others = other_control_planes(&node_list, &contents);
     ensure_peers_stopped(&others, &kept)?;
 
-    let store = root.join(STORE_DIR);
+    let store = store_dir(root);
     output::line(format_args!(
         "restoring {} objects from the backup taken at {}",
         contents.store.object_count(),
@@ -193,7 +191,7 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
     for file in kept.values() {
         restore_file(root, file)?;
     }
-    let (unfinished, copy) = (store.join(PARTIAL_SNAPSHOT_FILE), store.join(SNAPSHOT_FILE));
+    let (unfinished, copy) = (store.join(PARTIAL_SNAPSHOT_FILE), store.join(RESTORE_FILE));
     fs::rename(&unfinished, &copy).with_context(|| format!("cannot write {}", copy.display()))?;
     run_init(&first.name, address)?;
     for directory in moved {
@@ -294,6 +292,10 @@ fn ensure_peers_stopped(others: &[(String, String)], kept: &BTreeMap<PathBuf, Ba
     Ok(())
 }
 
+fn store_dir(root: &Path) -> PathBuf {
+    root.join(STORE_DIR.trim_start_matches('/'))
+}
+
 /// Writes the snapshot next to the store.
 fn write_snapshot(store: &Path, backup: &Path, arguments: &RestoreArguments, contents: &BackupContents) -> Result<()> {
     let path = store.join(PARTIAL_SNAPSHOT_FILE);
@@ -327,10 +329,7 @@ fn write_snapshot(store: &Path, backup: &Path, arguments: &RestoreArguments, con
             .into_inner()
             .map_err(std::io::IntoInnerError::into_error)
             .with_context(describe)?;
-        // Give the file to the daemon's user, which owns the directory. For a new directory, systemd changes the
-        // ownership recursively.
-        let owner = fs::metadata(store)?;
-        chown(&path, Some(owner.uid()), Some(owner.gid())).with_context(describe)?;
+        host_state::inherit_owner(&path).with_context(describe)?;
         file.sync_all().with_context(describe)
     });
     if written.is_err() {
@@ -440,7 +439,7 @@ mod tests {
     #[test]
     fn store_is_moved_aside_and_existing_files_are_kept() {
         let root = tempfile::tempdir().expect("folder");
-        let store = root.path().join(STORE_DIR);
+        let store = store_dir(root.path());
         assert_eq!(
             move_store_aside(&store, "old").expect("nothing to move"),
             Vec::<PathBuf>::new()

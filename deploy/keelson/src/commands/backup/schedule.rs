@@ -195,7 +195,6 @@ pub(super) fn resume(taken: Timestamp) -> Result<String> {
         write_record(&record)?;
         return Ok(format!("{} took the daily backups; {remedy}", record.machine));
     }
-    BACKUP_TIMER.install()?;
     BACKUP_TIMER.enable()?;
     let paths = ["--passphrase-file", "--s3-config", "--folder"]
         .into_iter()

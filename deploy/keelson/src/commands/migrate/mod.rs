@@ -16,11 +16,12 @@ mod verify_node;
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 pub use host::{CREDENTIALS_DROP_IN, STATE_DIR, report_status};
 
 use crate::cluster::kubeconfig::KubeconfigFlags;
 use crate::cluster::workloads::WorkloadsFlag;
+use crate::config::ClusterConfig;
 use crate::release::source::VerificationFlags;
 
 #[derive(clap::Subcommand)]
@@ -87,6 +88,17 @@ pub struct NodeFlags {
     pause_after: Option<String>,
     #[command(flatten)]
     workloads: WorkloadsFlag,
+}
+
+impl NodeFlags {
+    fn check_names(&self, config: &ClusterConfig) -> Result<()> {
+        let pauses = self.pause_after.iter().map(|name| ("--pause-after", name));
+        let skips = self.skip_drain.iter().map(|name| ("--skip-drain", name));
+        for (flag, name) in pauses.chain(skips) {
+            ensure!(config.host(name).is_some(), "{flag} {name}: the file has no such host");
+        }
+        Ok(())
+    }
 }
 
 #[derive(clap::Args)]

@@ -22,7 +22,6 @@ use crate::fleet::in_parallel;
 use crate::fleet::payload::{self, Payload};
 use crate::fleet::remote::{Remote, STAGE_DIR};
 use crate::release::platform::Platform;
-use crate::release::source::Verification;
 use crate::system::block_on;
 use crate::system::output::{self, Progress};
 
@@ -146,20 +145,14 @@ fn release(arguments: &StartArguments, hosts: &Hosts, work: &Path) -> Result<BTr
         Some(source) => payload::prepare_named(source, &platforms, &arguments.verification, work)?,
         None => {
             ensure!(arguments.verification.key.is_none(), "--key needs --release");
-            let own = std::env::current_exe().context("cannot find the path of the keelson binary")?;
-            payload::prepare(&[own.with_file_name("")], &platforms, &Verification::NoKey, work)
-                .context("give a release for these hosts with --release")?
+            payload::prepare_own(&platforms, work)?
         }
     };
-    for payload in payloads.values() {
-        ensure!(
-            payload.format().is_none(),
-            "Keelson's packages would remove kubeadm's kubelet; give binaries with --release"
-        );
-        if let Some(component) = payload.missing {
-            bail!("the release has no {component}; give a directory with all binaries with --release");
-        }
-    }
+    ensure!(
+        payloads.values().all(|payload| payload.format().is_none()),
+        "Keelson's packages would remove kubeadm's kubelet; give binaries with --release"
+    );
+    payload::ensure_complete(&payloads)?;
     Ok(payloads)
 }
 
@@ -172,14 +165,12 @@ pub fn back(arguments: &BackArguments) -> Result<()> {
         bail!("{name} has Keelson's packages, which have replaced kubeadm's kubelet");
     }
     let mut run = Run::new(&hosts, Direction::ToKubeadm, &arguments.hosts, &arguments.nodes)?;
-    if arguments.drop_unsupported {
-        run.return_flags = "--drop-unsupported";
-    }
+    run.drops_unsupported = arguments.drop_unsupported;
     if run.plan.has(Step::SwitchToKubeadm) {
         run.wait_for_api()?;
         block_on(check::before_back(&run.api, &hosts.config))??;
         let servers = Vec::from_iter(hosts.remotes.iter().filter(|remote| remote.control_plane));
-        let command = step_command(&format!("check-return {}", run.return_flags));
+        let command = step_command(&run.with_return_flags("check-return"));
         servers
             .iter()
             .try_for_each(|remote| remote.run(&command, "").map(drop))?;
@@ -238,23 +229,18 @@ struct Run<'a> {
     flags: &'a NodeFlags,
     /// What kubeadm's API server serves.
     resources: Vec<ApiResource>,
-    return_flags: &'static str,
+    drops_unsupported: bool,
     progress: Progress,
 }
 
 impl<'a> Run<'a> {
     fn new(hosts: &'a Hosts, direction: Direction, arguments: &HostsArguments, flags: &'a NodeFlags) -> Result<Self> {
-        if let Some(name) = &flags.pause_after {
-            ensure!(
-                hosts.config.host(name).is_some(),
-                "--pause-after {name}: the file has no such host"
-            );
-        }
+        flags.check_names(&hosts.config)?;
         Ok(Self {
             plan: hosts.plan(direction)?,
             api: arguments.kubeconfig.client()?,
             resources: Vec::new(),
-            return_flags: "",
+            drops_unsupported: false,
             progress: Progress::start(),
             hosts,
             direction,
@@ -346,6 +332,7 @@ impl<'a> Run<'a> {
     fn run_step(&self, index: usize, step: Step) -> Result<()> {
         let (host, remote) = (&self.hosts.config.hosts[index], &self.hosts.remotes[index]);
         let leader = self.hosts.config.hosts[self.plan.leader].address;
+        let issue_bundle = || self.hosts.remotes[self.plan.leader].issue_bundle(host);
         let show = |arguments: &str, input: &str| remote.show(&step_command(arguments), input);
         // The shell outlives both a lost connection and a killed keelson.
         let switch = |arguments: &str, input: &str| {
@@ -366,26 +353,29 @@ impl<'a> Run<'a> {
             }
             Step::StopKubeadm => show(&format!("stop-kubeadm {leader}"), ""),
             Step::SwitchToKeelson => switch("switch-to-keelson", &file::to_yaml(&self.hosts.config)?),
-            Step::JoinKeelson => show("join-keelson", &self.bundle(host)?),
+            Step::JoinKeelson => show("join-keelson", &issue_bundle()?),
             Step::SwitchKubelet => self.switch_kubelet(host, || {
                 let bundle = if host.is_control_plane() {
                     String::new()
                 } else {
-                    self.bundle(host)?
+                    issue_bundle()?
                 };
                 show("switch-kubelet", &bundle)
             }),
             Step::RestoreKubelet => self.switch_kubelet(host, || show("restore-kubelet", "")),
             Step::LeaveKeelson => show(&format!("leave-keelson {leader}"), ""),
-            Step::SwitchToKubeadm => switch(&format!("switch-to-kubeadm {}", self.return_flags), ""),
+            Step::SwitchToKubeadm => switch(&self.with_return_flags("switch-to-kubeadm"), ""),
             Step::JoinKubeadm => show(&format!("join-kubeadm {leader}"), ""),
             Step::RemoveKeelson => show("remove-keelson", ""),
         }
     }
 
-    /// The host's credentials, in Base64.
-    fn bundle(&self, host: &Host) -> Result<String> {
-        self.hosts.remotes[self.plan.leader].issue_bundle(host)
+    fn with_return_flags(&self, step: &str) -> String {
+        if self.drops_unsupported {
+            format!("{step} --drop-unsupported")
+        } else {
+            step.to_owned()
+        }
     }
 
     fn switch_kubelet(&self, host: &Host, switch: impl Fn() -> Result<()>) -> Result<()> {

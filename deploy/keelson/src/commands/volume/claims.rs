@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use volume_backup::RepositoryPath;
 
 use crate::cluster::api::ApiClient;
+use crate::cluster::workloads::claim_names;
 
 pub(super) const VOLUMES: &str = "/api/v1/persistentvolumes";
 
@@ -46,14 +47,8 @@ impl ClaimName {
             .list(&format!("/api/v1/namespaces/{}/pods", self.namespace), "")
             .await?;
         pods.retain(|pod| {
-            let pod_name = pod["metadata"]["name"].as_str().unwrap_or_default();
-            let is_claim = |volume: &Value| {
-                let ephemeral_name = format!("{pod_name}-{}", volume["name"].as_str().unwrap_or_default());
-                volume["persistentVolumeClaim"]["claimName"] == *self.name
-                    || (volume["ephemeral"].is_object() && ephemeral_name == self.name)
-            };
             let has_terminated = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
-            !has_terminated && pod["spec"]["volumes"].as_array().into_iter().flatten().any(is_claim)
+            !has_terminated && claim_names(pod).contains(&self.name)
         });
         Ok(pods)
     }

@@ -112,6 +112,24 @@ pub fn has_bin_dirs(defaults: &DocumentMut) -> bool {
     get(defaults, &["plugins", CRI_RUNTIME, "cni", "bin_dirs"]).is_some()
 }
 
+/// The directories of CNI plugins and of their settings.
+pub fn cni_directories(config: &DocumentMut) -> Vec<&str> {
+    let cni = |key| ["plugins", layout(config).runtime, "cni", key];
+    let list = get(config, &cni("bin_dirs")).and_then(Item::as_array);
+    let mut directories = Vec::from_iter(list.into_iter().flatten().filter_map(Value::as_str));
+    directories.extend(text(config, &cni("bin_dir")));
+    directories.extend(text(config, &cni("conf_dir")));
+    directories
+}
+
+/// Whether the default runtime uses systemd's cgroups. containerd reports its driver to upstream's kubelet.
+pub fn has_systemd_cgroups(dump: &DocumentMut) -> bool {
+    let plugin = layout(dump).runtime;
+    let name = text(dump, &["plugins", plugin, "containerd", "default_runtime_name"]).unwrap_or("runc");
+    let option = get(dump, &runtime_option(plugin, name, "SystemdCgroup"));
+    option.and_then(Item::as_bool).unwrap_or(false)
+}
+
 pub fn configures_cri(config: &DocumentMut) -> bool {
     [CRI, CRI_IMAGES, CRI_RUNTIME]
         .iter()
@@ -266,6 +284,20 @@ pub fn is_applied(dump: &DocumentMut, settings: &NodeSettings) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn default_runtime_decides_the_cgroup_driver() {
+        for (default, expected) in [("runc", false), ("nvidia", true)] {
+            let dump = format!(
+                "version = 2
+                [plugins.'{CRI}'.containerd]
+                default_runtime_name = '{default}'
+                runtimes.runc.options.SystemdCgroup = false
+                runtimes.nvidia.options.SystemdCgroup = true"
+            );
+            assert_eq!(has_systemd_cgroups(&dump.parse().expect("TOML")), expected);
+        }
+    }
 
     fn settings() -> NodeSettings {
         NodeSettings {

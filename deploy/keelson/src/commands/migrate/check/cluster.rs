@@ -72,7 +72,7 @@ pub(super) fn check(inventory: &Inventory, report: &mut Report) -> Result<Cluste
             );
         }
     }
-    for volume in snapshot.objects("persistentvolumes")? {
+    for volume in &inventory.volumes {
         check_volume(
             &format!("persistentvolume {}", volume.name()),
             &volume["spec"],
@@ -94,20 +94,18 @@ pub(super) fn check(inventory: &Inventory, report: &mut Report) -> Result<Cluste
 }
 
 /// Returns whether kubeadm installed the cluster, as far as its API tells.
-pub(super) fn check_installer(inventory: &Inventory, report: &mut Report) -> Result<bool> {
-    let config_maps = inventory.snapshot.objects("configmaps")?;
-    let mut names = config_maps.iter().map(qualified_name);
+pub(super) fn check_installer(inventory: &Inventory, report: &mut Report) -> bool {
     let installer = match ["k3s", "rke2"]
         .into_iter()
         .find(|name| inventory.version.contains(name))
     {
         Some(name) => name,
-        None if names.any(|name| name == "kube-system/kubeadm-config") => return Ok(true),
+        None if inventory.config_map("kubeadm-config").is_some() => return true,
         None => "another installer",
     };
     let message = format!("it runs on {installer}, but only kubeadm can be migrated in place; use Velero instead");
     report.error("the cluster", message);
-    Ok(false)
+    false
 }
 
 /// The kubelets of `stopped` hosts may use only their own API server, which an interrupted migration has stopped.
@@ -243,17 +241,19 @@ mod tests {
     use super::*;
 
     fn errors(version: &str, pod_spec: Value, metrics: &str) -> Vec<String> {
-        let kubeadm_config = json!([{"metadata": {"namespace": "kube-system", "name": "kubeadm-config"}}]);
+        let kubeadm_config = json!({"metadata": {"namespace": "kube-system", "name": "kubeadm-config"}});
         let inventory = Inventory {
             version: version.into(),
             metrics: Ok(metrics.into()),
-            snapshot: Snapshot::of(&[("configmaps", kubeadm_config)]),
+            snapshot: Snapshot::of(&[]),
+            config_maps: vec![kubeadm_config],
+            volumes: Vec::new(),
             nodes: Vec::new(),
             pods: vec![json!({"metadata": {"namespace": "a", "name": "b"}, "spec": pod_spec})],
         };
         let mut report = Report::default();
         check(&inventory, &mut report).expect("valid objects");
-        check_installer(&inventory, &mut report).expect("valid objects");
+        check_installer(&inventory, &mut report);
         report.errors.into_iter().map(|error| error.subject).collect()
     }
 

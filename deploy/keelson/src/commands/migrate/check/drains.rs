@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use super::super::objects::qualified_name;
 use super::super::plan::Direction;
 use super::super::report::{Finding, Report};
+use crate::cluster::workloads::claim_names;
 use crate::config::ClusterConfig;
 use crate::config::nodes::NodeSettings;
 
@@ -41,16 +42,12 @@ fn held_resource(
     let spec = &pod["spec"];
     let containers = spec["containers"].items().iter().chain(spec["initContainers"].items());
     let limits = Vec::from_iter(containers.flat_map(|container| container["resources"]["limits"].pairs()));
-    let volumes = Vec::from_iter(spec["volumes"].items().iter().filter_map(|volume| {
-        let claim = match volume["persistentVolumeClaim"]["claimName"].as_str() {
-            Some(name) => name.to_owned(),
-            None => volume
-                .get("ephemeral")
-                .map(|_| format!("{}-{}", pod.name(), volume["name"].text()))?,
-        };
-        let mut all = volumes_by_claim.get(&(pod.namespace(), claim.as_str())).into_iter();
-        all.next().map(|volume| (*volume).clone())
-    }));
+    let claims = claim_names(pod);
+    let volumes = Vec::from_iter(
+        claims
+            .iter()
+            .filter_map(|claim| volumes_by_claim.get(&(pod.namespace(), claim.as_str())).copied()),
+    );
     let is_guaranteed = pod["status"]["qosClass"] == "Guaranteed";
     let has_policy = |key: &str, policy: &str| is_guaranteed && kubelet.get(key).is_some_and(|value| value == policy);
     let has_whole_cpus = limits

@@ -8,7 +8,6 @@ use serde_json::Value;
 
 use super::super::kubeadm::facts::KubeadmFacts;
 use super::super::kubeadm::translate::{self, COMPONENTS, KubeadmHost};
-use super::super::objects::qualified_name;
 use super::super::report::Report;
 use super::Inventory;
 use super::restarts::is_control_plane_pod;
@@ -80,10 +79,7 @@ pub(super) fn check(
     facts: &[KubeadmFacts],
     report: &mut Report,
 ) -> Result<ClusterConfig> {
-    let config_maps = inventory.snapshot.objects("configmaps")?;
-    let published = config_maps
-        .iter()
-        .find(|map| qualified_name(map) == "kube-system/kube-root-ca.crt");
+    let published = inventory.config_map("kube-root-ca.crt");
     let ca = published.and_then(|map| CertificateInfo::from_pem(map["data"]["ca.crt"].text()));
     for (host, facts) in hosts.iter().zip(facts) {
         check_host(host, facts, ca.as_ref(), report);

@@ -6,6 +6,7 @@ mod hosts;
 mod restarts;
 
 use anyhow::{Context, Result, ensure};
+use diagnosis::Json;
 use migration::ApiResource;
 use serde_json::Value;
 
@@ -31,6 +32,9 @@ struct Inventory {
     snapshot: Snapshot,
     nodes: Vec<Value>,
     pods: Vec<Value>,
+    volumes: Vec<Value>,
+    /// Only those in kube-system.
+    config_maps: Vec<Value>,
 }
 
 impl Inventory {
@@ -46,13 +50,21 @@ impl Inventory {
         ));
         let snapshot = Snapshot::read(&api, &resources, Consistency::Latest).await?;
         let metrics = api.read("/metrics").await;
+        let mut config_maps = snapshot.objects("configmaps")?;
+        config_maps.retain(|map| map.namespace() == "kube-system");
         Ok(Self {
             version,
             metrics: metrics.map(|body| String::from_utf8_lossy(&body).into_owned()),
             nodes: snapshot.objects("nodes")?,
             pods: snapshot.objects("pods")?,
+            volumes: snapshot.objects("persistentvolumes")?,
+            config_maps,
             snapshot,
         })
+    }
+
+    fn config_map(&self, name: &str) -> Option<&Value> {
+        self.config_maps.iter().find(|map| map.name() == name)
     }
 
     /// The checks that depend on the configuration that Keelson would run with.
@@ -60,8 +72,7 @@ impl Inventory {
         let issues = converter::check(&self.snapshot, config)?;
         cluster::check_import(&issues, report);
         restarts::check(&self.snapshot, &self.pods, &issues, report)?;
-        let volumes = self.snapshot.objects("persistentvolumes")?;
-        drains::check(config, Direction::ToKeelson, &self.pods, &volumes, report);
+        drains::check(config, Direction::ToKeelson, &self.pods, &self.volumes, report);
         Ok(())
     }
 }
@@ -79,7 +90,7 @@ pub fn run(arguments: &CheckArguments) -> Result<()> {
     let mut report = Report::ignoring(&arguments.ignore.settings);
     let mut config = cluster::check(&inventory, &mut report)?;
     cluster::check_readiness(&inventory.nodes, &[], &mut report);
-    let is_kubeadm = cluster::check_installer(&inventory, &mut report)?;
+    let is_kubeadm = cluster::check_installer(&inventory, &mut report);
     if arguments.ssh && is_kubeadm {
         let ssh = SshSettings {
             user: arguments.ssh_user.clone(),
@@ -122,7 +133,7 @@ pub fn before_start(
 ) -> Result<Vec<ApiResource>> {
     let inventory = block_on(Inventory::read(api))??;
     cluster::check(&inventory, &mut report)?;
-    let is_kubeadm = cluster::check_installer(&inventory, &mut report)?;
+    let is_kubeadm = cluster::check_installer(&inventory, &mut report);
     let states = facts.iter().filter_map(|facts| facts.state.as_ref());
     let stopped = states.filter(|state| state.control_plane == Some(ControlPlaneState::Stopped));
     let stopped = Vec::from_iter(stopped.map(|state| state.node.as_str()));

@@ -5,17 +5,18 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MntFlags, umount2};
+use toml_edit::DocumentMut;
 
 use super::super::kubeadm::static_pod::ETCD;
-use super::to_keelson::STORE_DIR;
 use super::{ControlPlaneState, KubeletState, MigrationState, STATE_DIR, etcd, static_pods, systemctl};
 use crate::commands::reset;
 use crate::config::daemons::UNITS;
 use crate::config::render::PKI_DIR;
 use crate::fleet::remote::STAGE_DIR;
+use crate::node::host_state::STORE_DIR;
 use crate::node::install::INSTALL_DIR;
 use crate::node::{self, CLUSTER_DIR, containerd, csr, files, units};
-use crate::system::containerd_config::{self, cni_links};
+use crate::system::containerd_config::{self, cni_links, edit};
 use crate::system::{block_on, host, output};
 
 /// Of the paths that a reset removes, those that kubeadm uses too, and those that go last.
@@ -150,7 +151,7 @@ fn remove_etcd_data(directory: &Path) -> Result<()> {
 }
 
 fn update_containerd() -> Result<()> {
-    if let Some(directory) = custom_cni_directory(&containerd_config::effective()?.to_string()) {
+    if let Some(directory) = custom_cni_directory(&containerd_config::effective()?) {
         output::line(format_args!(
             "kept containerd's settings, because the pod network uses {directory}"
         ));
@@ -167,14 +168,9 @@ fn update_containerd() -> Result<()> {
 }
 
 /// A directory of CNI plugins or their settings that containerd would no longer use with Keelson's settings.
-fn custom_cni_directory(containerd_config: &str) -> Option<&str> {
-    let lines = containerd_config.lines().map(str::trim);
-    let settings = lines.filter(|line| line.starts_with("bin_dir") || line.starts_with("conf_dir"));
-    let mut paths = settings
-        .flat_map(|line| line.split(['"', '\'']))
-        .filter(|part| part.starts_with('/'));
+fn custom_cni_directory(dump: &DocumentMut) -> Option<&str> {
     let packaged = host::cni_plugins();
-    paths.find(|path| {
+    edit::cni_directories(dump).into_iter().find(|path| {
         ![cni_links::SHARED_DIR, "/etc/cni/net.d"].contains(path) && packaged.as_deref() != Some(Path::new(path))
     })
 }
@@ -185,17 +181,19 @@ mod tests {
 
     #[test]
     fn custom_cni_directories_are_found() {
-        for (config, expected) in [
+        let version_2 = "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.cni]";
+        let version_3 = "version = 3\n[plugins.'io.containerd.cri.v1.runtime'.cni]";
+        for (table, settings, expected) in [
+            (version_2, "bin_dir = '/opt/cni/bin'\nconf_dir = '/etc/cni/net.d'", None),
+            (version_2, "conf_dir = '/srv/net.d'", Some("/srv/net.d")),
             (
-                "  bin_dir = \"/opt/cni/bin\"\n  conf_dir = '/etc/cni/net.d'\n  root = '/srv'",
-                None,
-            ),
-            (
-                "  bin_dir = ''\n  bin_dirs = ['/opt/cni/bin', '/srv/cni']",
+                version_3,
+                "bin_dir = ''\nbin_dirs = [\n'/opt/cni/bin',\n'/srv/cni',\n]",
                 Some("/srv/cni"),
             ),
         ] {
-            assert_eq!(custom_cni_directory(config), expected);
+            let dump = format!("{table}\n{settings}").parse().expect("TOML");
+            assert_eq!(custom_cni_directory(&dump), expected);
         }
     }
 }

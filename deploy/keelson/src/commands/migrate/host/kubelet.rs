@@ -44,7 +44,6 @@ pub fn switch(state: &mut MigrationState, bundle: Option<&JoinBundle>) -> Result
         restore(state)?;
         return Err(anyhow!("{error:#}; kubeadm's kubelet runs again"));
     }
-    renewal::TIMER.install()?;
     renewal::TIMER.enable()?;
     agent::enable()?;
     state.set_kubelet(KubeletState::Keelson)?;

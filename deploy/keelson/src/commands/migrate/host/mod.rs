@@ -10,7 +10,6 @@ mod static_pods;
 mod to_keelson;
 mod to_kubeadm;
 
-use std::io::Read;
 use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
@@ -65,28 +64,30 @@ pub struct Leader {
 
 pub fn run(step: &HostStep) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
-    if let HostStep::Prepare { name, control_plane } = step {
-        return to_keelson::prepare(name, *control_plane, serde_json::from_str(&read_input()?)?);
-    }
-    let state = &mut MigrationState::load()?.context("no migration has been started on this host")?;
+    let load_state = || MigrationState::load()?.context("no migration has been started on this host");
     match step {
-        HostStep::Prepare { .. } => Ok(()),
-        HostStep::StopKubeadm(leader) => to_keelson::stop_kubeadm(state, leader.address),
-        HostStep::SwitchToKeelson => to_keelson::switch(state, &ConfigFile::read("-".as_ref())?.check(None)?),
-        HostStep::JoinKeelson => to_keelson::join(state, &read_bundle()?),
+        HostStep::Prepare { name, control_plane } => {
+            to_keelson::prepare(name, *control_plane, serde_json::from_str(&read_input()?)?)
+        }
+        HostStep::StopKubeadm(leader) => to_keelson::stop_kubeadm(&mut load_state()?, leader.address),
+        HostStep::SwitchToKeelson => {
+            to_keelson::switch(&mut load_state()?, &ConfigFile::read("-".as_ref())?.check(None)?)
+        }
+        HostStep::JoinKeelson => to_keelson::join(&mut load_state()?, &read_bundle()?),
         HostStep::SwitchKubelet => {
+            let state = &mut load_state()?;
             let bundle = state.control_plane.is_none().then(read_bundle).transpose()?;
             kubelet::switch(state, bundle.as_ref())
         }
-        HostStep::CheckReturn { drop_unsupported } => to_kubeadm::check(state, *drop_unsupported),
-        HostStep::RestoreKubelet => kubelet::restore(state),
-        HostStep::LeaveKeelson(leader) => to_kubeadm::leave_keelson(state, leader.address),
-        HostStep::RenewLease(leader) => node_lease::renew(&state.node, leader.address),
-        HostStep::SwitchToKubeadm { drop_unsupported } => to_kubeadm::switch(state, *drop_unsupported),
-        HostStep::JoinKubeadm(leader) => to_kubeadm::join(state, leader.address),
-        HostStep::Recover => recover(state),
-        HostStep::RemoveKeelson => clean_up::remove_keelson(state),
-        HostStep::Finish => clean_up::remove_kubeadm(state),
+        HostStep::CheckReturn { drop_unsupported } => to_kubeadm::check(&load_state()?, *drop_unsupported),
+        HostStep::RestoreKubelet => kubelet::restore(&mut load_state()?),
+        HostStep::LeaveKeelson(leader) => to_kubeadm::leave_keelson(&mut load_state()?, leader.address),
+        HostStep::RenewLease(leader) => node_lease::renew(&load_state()?.node, leader.address),
+        HostStep::SwitchToKubeadm { drop_unsupported } => to_kubeadm::switch(&mut load_state()?, *drop_unsupported),
+        HostStep::JoinKubeadm(leader) => to_kubeadm::join(&mut load_state()?, leader.address),
+        HostStep::Recover => recover(&mut load_state()?),
+        HostStep::RemoveKeelson => clean_up::remove_keelson(&mut load_state()?),
+        HostStep::Finish => clean_up::remove_kubeadm(&mut load_state()?),
     }
 }
 
@@ -101,11 +102,7 @@ fn recover(state: &mut MigrationState) -> Result<()> {
 }
 
 fn read_input() -> Result<String> {
-    let mut text = String::new();
-    std::io::stdin()
-        .read_to_string(&mut text)
-        .context("cannot read standard input")?;
-    Ok(text)
+    std::io::read_to_string(std::io::stdin()).context("cannot read standard input")
 }
 
 fn read_bundle() -> Result<JoinBundle> {

@@ -2,8 +2,7 @@
 
 use std::fs;
 use std::net::IpAddr;
-use std::os::unix::fs::{MetadataExt, chown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -26,12 +25,12 @@ use crate::config::ClusterConfig;
 use crate::config::daemons::{API_SERVER, CONTROLLER_MANAGER, SCHEDULER};
 use crate::config::render::PKI_DIR;
 use crate::node::bundle::{JoinBundle, NodeDescription};
+use crate::node::host_state::{self, RESTORE_FILE, STORE_DIR};
 use crate::node::install::{self, INSTALL_DIR};
 use crate::node::{self, CLUSTER_DIR, NodeList, files, renewal, units};
 use crate::system::{block_on, output};
 
 pub const CREDENTIALS_DROP_IN: &str = "/etc/systemd/system/kube-apiserver.service.d/migration.conf";
-pub const STORE_DIR: &str = "/var/lib/kube-apiserver";
 /// All of kubeadm's static pods except etcd.
 pub const KUBERNETES_PODS: [&str; 3] = [SCHEDULER, CONTROLLER_MANAGER, API_SERVER];
 /// Time for an API server to leave the endpoints of the `kubernetes` Service, and for etcd to close its files.
@@ -159,9 +158,8 @@ fn import(snapshot: &Snapshot, config: &ClusterConfig) -> Result<()> {
             bail!("cannot import {} {:?}: {reason}", issue.resource, issue.object);
         }
     }
-    // systemd changes the owner of the contents only if that of the directory is wrong.
-    let (directory, file) = (fs::metadata(STORE_DIR)?, PathBuf::from(STORE_DIR).join("restore"));
-    chown(&file, Some(directory.uid()), Some(directory.gid())).with_context(|| file.display().to_string())
+    let file = Path::new(STORE_DIR).join(RESTORE_FILE);
+    host_state::inherit_owner(&file).with_context(|| format!("cannot change the owner of {}", file.display()))
 }
 
 pub fn roll_back(state: &mut MigrationState) -> Result<()> {
@@ -200,7 +198,6 @@ async fn store_config(revision: &Revision) -> Result<()> {
 
 pub fn start_services() -> Result<()> {
     systemctl("enable --now", units::LEADER_ELECTED_UNITS)?;
-    renewal::TIMER.install()?;
     renewal::TIMER.enable()?;
     manifests::enable()
 }
