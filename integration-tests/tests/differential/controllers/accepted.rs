@@ -117,6 +117,17 @@ pub const ACCEPTED: &[Rule<ScenarioName>] = &[
         targets: &[("outage", Element(Upstream, "pods[web-<template 1>-*]"))],
     },
     Rule {
+        reason: "upstream also counts the pods that it has moved to such a node",
+        when: |_, difference| difference.theirs.as_u64() > difference.ours.as_u64(),
+        targets: &[
+            ("outage", Leaf("deployments[web].status.terminatingReplicas")),
+            (
+                "outage",
+                Leaf("replicasets[web-<template 1>].status.terminatingReplicas"),
+            ),
+        ],
+    },
+    Rule {
         reason: "a PodDisruptionBudget may be synced before its first pod exists",
         when: always,
         targets: &[
