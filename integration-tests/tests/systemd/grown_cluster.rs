@@ -154,6 +154,8 @@ fn grown_cluster_survives_expiry_loss_of_first_node_and_restore() {
     // The worker is last, so that no restart of an API server replaces its connections.
     for machine in &hosts {
         expiry = Instant::now() + SHORT_LIFETIME;
+        // The agent would renew them at once.
+        machine.sh("systemctl stop keelson-config");
         shorten_certificates(machine, two, expiry);
         for daemon in DAEMONS {
             machine.sh(&format!(
@@ -161,6 +163,7 @@ fn grown_cluster_survives_expiry_loss_of_first_node_and_restore() {
             ));
         }
         machine.sh("systemctl start keelson-renew || { journalctl -u keelson-renew; false; }");
+        machine.sh("systemctl start keelson-config");
         // Open watches outlive a certificate, so a gateway with the old one would still pass the next checks.
         machine.sh("cmp {/run/credentials/keelson-gateway.service,/etc/kubernetes/pki}/keelson-gateway.crt");
     }

@@ -58,6 +58,8 @@ fn control_plane_nodes_take_turns_and_follow_the_virtual_ip() {
 
     eprintln!("--- a renewal that would lose quorum is postponed until it is overdue");
     run(three, "systemctl stop kube-apiserver");
+    // The agent would start a late renewal itself.
+    run(two, "systemctl stop keelson-config");
     wait_for(two, "kubectl --server=https://10.0.0.2:6443 get --raw /readyz", "ok");
     expire_in(20, two, "two");
     let before = two.property("kube-apiserver", "InvocationID");

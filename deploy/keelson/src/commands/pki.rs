@@ -41,7 +41,7 @@ pub enum PkiCommand {
     /// Reissue every certificate with a new key and the same names, keeping the CA and the service account keys. On a
     /// cluster node, the daemons load them immediately.
     Renew {
-        /// Renew only if one of this node's certificates expires within 30 days or the cluster's CAs have changed.
+        /// Renew only if one of this node's certificates is due for renewal or the cluster's CAs have changed.
         /// `keelson-renew.timer` runs this daily.
         #[arg(long, conflicts_with = "dir")]
         due: bool,

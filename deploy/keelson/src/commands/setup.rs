@@ -189,7 +189,7 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         node_list.set_virtual_address(virtual_address)?;
     }
     init_config::begin(&wanted)?;
-    node_list.set_api_names(wanted.api_names())?;
+    node_list.configure(&wanted)?;
     let bundle = JoinBundle {
         revision,
         ..node_list.add(&name, address, true)?

@@ -22,7 +22,6 @@ use crate::node::host_state::HostState;
 use crate::node::install::CONFIG_DIR;
 use crate::node::node_list::NodeList;
 use crate::node::{CLUSTER_DIR, files, library_updates, preflight, units};
-use crate::pki;
 use crate::system::{block_on, host, output, report};
 
 /// journalctl flags for how many warnings to show, and since when.
@@ -464,7 +463,7 @@ fn report_certificates(now: OffsetDateTime) -> Result<usize> {
         (first.not_after - now).whole_days(),
         path.file_name().unwrap_or_default(),
     );
-    let remedy = if first.not_after - now < pki::RENEW_BEFORE {
+    let remedy = if crate::node::renewal::lifetime()?.is_late(first.not_after - now) {
         "; renew them with `keelson pki renew`"
     } else if units::have_stale_credentials(
         &crate::node::UNITS.map(|(unit, _)| unit),

@@ -31,6 +31,10 @@ pub struct ClusterConfig {
     pub network: Network,
     /// API server settings.
     pub api: ApiSettings,
+    /// How long the certificates of nodes and administrators are valid, from `8m` to the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "go-duration", "default" = "8760h"))]
+    pub certificate_lifetime: Option<String>,
     /// Feature gates of all daemons except the gateway.
     pub feature_gates: BTreeMap<String, bool>,
     /// Control-plane nodes.
@@ -106,6 +110,7 @@ impl ClusterConfig {
             .any(|key| NEW_KUBELET_KEYS.contains(&key.as_str()));
         u32::from(
             has_new_key
+                || self.certificate_lifetime.is_some()
                 || self.fast_failover
                 || self.scheduler.is_some()
                 || !self.extra_args.is_empty()
@@ -158,6 +163,10 @@ impl ClusterConfig {
             kubernetes_address: pki::first_address(self.primary_service_cidr()),
             extra: self.api.extra_names.iter().cloned().chain(virtual_address).collect(),
         }
+    }
+
+    pub fn certificate_lifetime(&self) -> pki::Lifetime {
+        pki::Lifetime::new(self.certificate_lifetime.as_deref().and_then(times::duration::parse))
     }
 
     pub fn host(&self, name: &str) -> Option<&Host> {

@@ -300,6 +300,9 @@ impl NodeFiles {
                 network.node_mask_size_ipv6,
             );
         }
+        if let Some(lifetime) = &config.certificate_lifetime {
+            self.flag(CONTROLLER_MANAGER, "--cluster-signing-duration", lifetime);
+        }
         if config.fast_failover {
             self.flag(CONTROLLER_MANAGER, "--fast-failover", true);
         }

@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::check::Problem;
+use super::daemons::CONTROLLER_MANAGER;
 use super::{ClusterConfig, WireGuard, backup, extra_args, fencing, formats, registries};
 
 #[derive(Default)]
@@ -26,6 +27,7 @@ pub fn check(config: &ClusterConfig) -> Vec<Problem> {
         networks,
         components,
         api_server,
+        certificates,
         dns,
         hosts,
         scheduler,
@@ -99,6 +101,23 @@ fn networks(config: &ClusterConfig, problems: &mut Problems) {
         period.is_none_or(|period| period.is_zero() || period >= Duration::from_secs(10)),
         "network.wireguard.keyRotationPeriod",
         "expected at least 10s, or 0s for no rotation",
+    );
+}
+
+fn certificates(config: &ClusterConfig, problems: &mut Problems) {
+    let Some(lifetime) = config.certificate_lifetime.as_deref().and_then(times::duration::parse) else {
+        return;
+    };
+    problems.require(
+        (Duration::from_mins(8)..=Duration::from_hours(8760)).contains(&lifetime),
+        "certificateLifetime",
+        "expected 8m to 8760h",
+    );
+    let flags = config.extra_args.get(CONTROLLER_MANAGER);
+    problems.require(
+        flags.is_none_or(|flags| !flags.contains_key("cluster-signing-duration")),
+        "certificateLifetime",
+        "it sets cluster-signing-duration, so remove that from extraArgs",
     );
 }
 

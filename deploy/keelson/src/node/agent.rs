@@ -1,5 +1,5 @@
 //! `keelson config agent`: keeps this node at the revision that the cluster has for it, and its list of API
-//! servers current.
+//! servers and short-lived certificates current.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::bundle::NodeDescription;
 use super::node_list::sync_node_list;
+use super::renewal::UrgentRenewals;
 use super::watches::Watches;
 use super::{CLUSTER_DIR, NodeList, api_servers, fencing, files, http_proxy, library_updates, services, this_node};
 use crate::cluster::api::is_not_found;
@@ -85,6 +86,7 @@ pub fn run() -> Result<()> {
     let mut interval = MIN_RESYNC_INTERVAL;
     let mut next_pass = Instant::now();
     let mut logged = None;
+    let mut renewals = UrgentRenewals::default();
     while std::env::current_exe().is_ok_and(|path| path.exists()) {
         if agent
             .watches
@@ -98,6 +100,7 @@ pub fn run() -> Result<()> {
         let error = agent
             .step()
             .and(servers)
+            .and(renewals.start_if_due())
             .and(library_updates::exclude_from_needrestart())
             .err();
         // `keelson status` reports an unreachable API server by itself.

@@ -308,7 +308,7 @@ fn reload_proxy(edits: &[FileEdit]) -> Result<()> {
 fn update_certificate(machine: &NodeDescription, config: &ClusterConfig) -> Result<bool> {
     let pki = Path::new(CONFIG_DIR).join("pki");
     let mut node_list = renewal::load_or_create_node_list(machine.clone(), &pki, OffsetDateTime::now_utc(), None)?;
-    if !node_list.set_api_names(config.api_names())? {
+    if !node_list.configure(config)? {
         return Ok(false);
     }
     // This node's API server may be the only one, and down.

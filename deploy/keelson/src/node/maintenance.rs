@@ -38,6 +38,11 @@ impl Urgency {
 /// Waits for the rollout Lease, and checks that the other API servers keep quorum. Keep the result until the restarts
 /// are done.
 pub fn begin(command: &str, urgency: Urgency) -> Result<Option<RolloutLease>> {
+    begin_within(command, urgency, LEASE_TIMEOUT)
+}
+
+/// [`begin`], with a shorter wait for the Lease.
+pub fn begin_within(command: &str, urgency: Urgency, timeout: Duration) -> Result<Option<RolloutLease>> {
     // A restart of a stopped API server cannot make things worse, and may be the remedy.
     if lease::is_held_by_caller() || host::run("systemctl", &["is-active", "--quiet", "kube-apiserver"]).is_err() {
         return Ok(None);
@@ -51,7 +56,11 @@ pub fn begin(command: &str, urgency: Urgency) -> Result<Option<RolloutLease>> {
         ));
         Ok(())
     };
-    let lease = match RolloutLease::acquire_within(administrator_client, command, LEASE_TIMEOUT) {
+    let lease = match RolloutLease::acquire_within(
+        administrator_client,
+        command,
+        timeout.clamp(ELECTION_TIMEOUT, LEASE_TIMEOUT),
+    ) {
         Ok(lease) => lease,
         Err(obstacle) => return warn_or_fail(obstacle).map(|()| None),
     };

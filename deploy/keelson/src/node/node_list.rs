@@ -17,6 +17,7 @@ use super::bundle::{JoinBundle, NodeDescription};
 use crate::cluster::api::ApiClient;
 use crate::cluster::nodes::ClusterNode;
 use crate::cluster::{load_balancing, nodes};
+use crate::config::ClusterConfig;
 use crate::pki::{self, kubeconfig};
 use crate::system::{block_on, output};
 
@@ -70,8 +71,10 @@ impl NodeList {
         Ok(node_list)
     }
 
-    /// Sets the names of future API server certificates, and returns whether they changed.
-    pub fn set_api_names(&mut self, names: pki::ApiNames) -> Result<bool> {
+    /// Sets the lifetime of future certificates and the API servers' names. Returns whether the names changed.
+    pub fn configure(&mut self, config: &ClusterConfig) -> Result<bool> {
+        config.certificate_lifetime().write(&self.pki())?;
+        let names = config.api_names();
         if names == self.api_names {
             return Ok(false);
         }

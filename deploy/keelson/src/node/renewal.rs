@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use time::OffsetDateTime;
@@ -18,7 +19,7 @@ use crate::cluster::ca_rotation;
 use crate::pki;
 use crate::pki::rotation::SharedKeyFiles;
 use crate::system::timer::SystemdTimer;
-use crate::system::{block_on, output};
+use crate::system::{block_on, host, output};
 
 /// The daily check for certificates that are due for renewal.
 pub const TIMER: SystemdTimer = SystemdTimer {
@@ -27,21 +28,49 @@ pub const TIMER: SystemdTimer = SystemdTimer {
     timer: include_str!("../../../systemd/keelson-renew.timer"),
 };
 
-/// With less time left, a renewal is worth a short outage of the API.
-const OVERDUE: time::Duration = time::Duration::days(7);
+/// The configured lifetime of certificates.
+pub fn lifetime() -> Result<pki::Lifetime> {
+    Ok(super::files::applied()?
+        .unwrap_or_default()
+        .config
+        .certificate_lifetime())
+}
+
+/// Starts the renewals that cannot wait for [`TIMER`]. A failed one is repeated more often as the expiry approaches,
+/// and less often afterwards.
+#[derive(Default)]
+pub struct UrgentRenewals {
+    last_start: Option<Instant>,
+}
+
+impl UrgentRenewals {
+    pub fn start_if_due(&mut self) -> Result<()> {
+        let (_, left) = next_to_expire(&Path::new(CONFIG_DIR).join("pki"), OffsetDateTime::now_utc())?;
+        let lifetime = lifetime()?;
+        let interval = lifetime.duration().min(left.abs() * 2) / 50;
+        if !lifetime.is_urgent(left) || self.last_start.is_some_and(|start| start.elapsed() < interval) {
+            return Ok(());
+        }
+        self.last_start = Some(Instant::now());
+        host::run("systemctl", &["start", "--no-block", TIMER.name]).map(drop)
+    }
+}
 
 /// Renews this node's certificates if one expires soon or the cluster's CAs have changed.
 pub fn renew_due(now: OffsetDateTime) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     let _lease = match restart_urgency(now)? {
-        Some(urgency) => maintenance::begin("pki renew", urgency).context("the renewal is postponed until tomorrow")?,
+        Some((urgency, left)) => {
+            let patience = (left / 4_u8).try_into().unwrap_or_default();
+            maintenance::begin_within("pki renew", urgency, patience).context("the renewal is postponed")?
+        }
         None => None,
     };
     renew_due_with_lease(now)
 }
 
-/// `None` if the renewal will not restart the control plane.
-fn restart_urgency(now: OffsetDateTime) -> Result<Option<Urgency>> {
+/// Also returns the time until the next expiry. `None` if the renewal will not restart the control plane.
+fn restart_urgency(now: OffsetDateTime) -> Result<Option<(Urgency, time::Duration)>> {
     let host = HostState::read(Path::new("/"));
     let Some(machine) = host.machine.filter(|_| host.has_authority) else {
         return Ok(None);
@@ -54,17 +83,18 @@ fn restart_urgency(now: OffsetDateTime) -> Result<Option<Urgency>> {
         .iter()
         .flatten()
         .any(|(name, wanted)| read(&pki.join(name)).is_ok_and(|installed| installed != *wanted));
+    let lifetime = lifetime()?;
     // If the files are newer than the daemons, the expiry of the certificates in use is unknown.
-    let urgency = if left <= OVERDUE || units::have_stale_credentials(&units::control_plane_units(), &pki) {
+    let urgency = if lifetime.is_overdue(left) || units::have_stale_credentials(&units::control_plane_units(), &pki) {
         Urgency::Overdue
-    } else if left <= pki::RENEW_BEFORE || has_new_keys {
+    } else if lifetime.is_due(left) || has_new_keys {
         Urgency::Deferrable
     } else {
         return Ok(None);
     };
     // Issues the credentials for the Lease on a node that joined with a bundle.
     load_or_create_node_list(machine, &pki, now, shared.as_ref())?;
-    Ok(Some(urgency))
+    Ok(Some((urgency, left)))
 }
 
 /// Reads the state afresh, because the Lease's previous holder may have advanced a CA rotation.
@@ -81,7 +111,7 @@ pub fn renew_due_with_lease(now: OffsetDateTime) -> Result<()> {
         output::line(format_args!("{error:#}"));
     }
     let (name, left) = next_to_expire(&pki, now)?;
-    let is_due = left <= pki::RENEW_BEFORE;
+    let is_due = lifetime()?.is_due(left);
     if is_due {
         output::line(format_args!(
             "the {name} certificate expires in {} days",
@@ -211,7 +241,7 @@ pub fn load_or_create_node_list(
         })?,
     };
     node_list.init_with_shared_keys(&keys, machine, now)?;
-    node_list.set_api_names(super::files::applied()?.unwrap_or_default().config.api_names())?;
+    node_list.configure(&super::files::applied()?.unwrap_or_default().config)?;
     // Issues the administrator certificate needed to query the cluster.
     node_list.refresh()?;
     let synced = sync_node_list(&mut node_list)?;

@@ -110,7 +110,7 @@ impl JoiningNode<'_> {
         // Issues the administrator certificate needed to read the configuration.
         node_list.add(&name, address, true)?;
         let revision = fetch_revision(&node_list.api()?.at(server), &name, address).await?;
-        node_list.set_api_names(revision.clone().unwrap_or_default().config.api_names())?;
+        node_list.configure(&revision.clone().unwrap_or_default().config)?;
         let bundle = JoinBundle {
             revision,
             ..node_list.add(&name, address, true)?

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::files::{self, read_key, read_optional, write_private};
 use super::plan::FRONT_PROXY_CLIENT;
-use super::{CertificateInfo, CertificateSpec, Error};
+use super::{CertificateInfo, CertificateSpec, Error, Lifetime};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{
@@ -14,7 +14,6 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 
 const CA_LIFETIME: Duration = Duration::days(3650);
-const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
 /// Certificates are backdated by this much, for hosts whose clocks are behind.
 pub(super) const CLOCK_SKEW: Duration = Duration::minutes(5);
 
@@ -63,6 +62,8 @@ pub struct CertificateAuthority {
     certificate: CertificateInfo,
     /// The cross-signed CA certificate, appended to every issued certificate for peers that trust only the previous CA.
     cross: String,
+    /// Of the certificates that it issues.
+    pub(super) lifetime: Lifetime,
 }
 
 impl CertificateAuthority {
@@ -107,6 +108,7 @@ impl CertificateAuthority {
             issuer,
             certificate,
             cross: if is_own { cross } else { String::new() },
+            lifetime: Lifetime::read(dir)?,
         })
     }
 
@@ -136,7 +138,7 @@ impl CertificateAuthority {
             source,
         };
         let key = KeyPair::generate().map_err(issue)?;
-        let params = parameters(spec, now).map_err(issue)?;
+        let params = parameters(spec, self.lifetime, now).map_err(issue)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(issue)?;
         write_private(&path.with_extension("key"), key.serialize_pem().as_bytes())?;
         write_private(&path, (certificate.pem() + &self.cross).as_bytes())
@@ -160,7 +162,11 @@ pub(super) fn ca_parameters(authority: &str, now: OffsetDateTime) -> Certificate
     params
 }
 
-fn parameters(spec: &CertificateSpec, now: OffsetDateTime) -> Result<CertificateParams, rcgen::Error> {
+fn parameters(
+    spec: &CertificateSpec,
+    lifetime: Lifetime,
+    now: OffsetDateTime,
+) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     if let Some(organization) = &spec.organization {
@@ -186,7 +192,7 @@ fn parameters(spec: &CertificateSpec, now: OffsetDateTime) -> Result<Certificate
     }
     params.use_authority_key_identifier_extension = true;
     params.not_before = now - CLOCK_SKEW;
-    params.not_after = now + CERTIFICATE_LIFETIME;
+    params.not_after = now + lifetime.duration();
     Ok(params)
 }
 

@@ -17,6 +17,7 @@ mod directories;
 mod files;
 mod key_formats;
 pub mod kubeconfig;
+mod lifetime;
 mod plan;
 pub mod rotation;
 
@@ -24,15 +25,13 @@ pub use authority::{CaKind, CertificateAuthority};
 pub use certificate::CertificateInfo;
 pub use directories::{copy_keys, ensure_cluster, replace_shared_keys, shared_keys};
 pub use files::write_private;
+pub use lifetime::Lifetime;
 pub use plan::{ApiNames, CertificateSpec, DOMAIN, FRONT_PROXY_CLIENT, PkiCluster, PkiNode, SERVICE_CIDR};
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use time::{Duration, OffsetDateTime};
-
-/// A certificate is renewed when its remaining lifetime falls below this.
-pub const RENEW_BEFORE: Duration = Duration::days(30);
+use time::OffsetDateTime;
 
 /// Errors of a certificate directory.
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +113,7 @@ fn ensure_one(
             Some(current) => {
                 spec.is_satisfied_by(&current.spec(&spec.file))
                     && authority.issued(&current)
-                    && current.not_after - now > RENEW_BEFORE
+                    && !authority.lifetime.is_reissued(current.not_after - now)
                     && files::holds_key_of(&key, &current)?
             }
             None => false,

@@ -1,5 +1,7 @@
 use std::os::unix::fs::PermissionsExt;
 
+use time::Duration;
+
 use super::*;
 
 fn now() -> OffsetDateTime {

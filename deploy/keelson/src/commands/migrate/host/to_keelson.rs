@@ -105,7 +105,7 @@ fn install_as_first_member(node: &str, config: &ClusterConfig) -> Result<()> {
     let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
     let description = NodeDescription::new(node, address, Some(1));
     node_list.take_over(Path::new(PKI_DIR), description, OffsetDateTime::now_utc())?;
-    node_list.set_api_names(config.api_names())?;
+    node_list.configure(config)?;
     install_files(&JoinBundle {
         revision: Some(Revision::new(config)?),
         ..node_list.add(node, address, true)?
