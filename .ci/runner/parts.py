@@ -28,7 +28,9 @@ UPGRADE = "binary(=systemd) & test(/_upgrades_and_rolls_back|::release_/)"
 KERNEL = "binary(=systemd) & test(/^kernel::/)"
 PLATFORMS = "binary(=systemd) & test(/^platforms::/)"
 MIGRATION = "binary(=systemd) & test(/^migration::/)"
-SYSTEMD = f"binary(=systemd) - {any_of(INSTALLATION, UPGRADE, KERNEL, PLATFORMS, MIGRATION)}"
+LIFECYCLE = "binary(=systemd) & test(=lifecycle::cluster_survives_a_year_of_operation)"
+LIFECYCLE_PLAN = "binary(=systemd) & test(/^lifecycle::plan::/)"
+SYSTEMD = f"binary(=systemd) - {any_of(INSTALLATION, UPGRADE, KERNEL, PLATFORMS, MIGRATION, LIFECYCLE, LIFECYCLE_PLAN)}"
 OLD_KUBECTL = "binary(=cluster) & test(old_kubectl)"
 CLUSTERS = any_of(
     OLD_KUBECTL,
@@ -112,6 +114,11 @@ FULL: dict[str, Part] = {
             *("kubeadm-1.34", "kubeadm-1.37", "kubeadm-addons", "kubeadm-images"),
         ),
     ),
+    "lifecycle": Part(
+        LIFECYCLE,
+        ("debian-host", "old-kubectl", "manual-software", "age", "s3-client", "s3-server", "release-d361a4c"),
+        new_seed=True,
+    ),
     "kernel": Part(KERNEL, ("debian-host", "debian-vm", "old-kubectl"), packages="kernel", ignored=True),
     "platforms": Part(
         PLATFORMS,
@@ -127,7 +134,9 @@ FULL: dict[str, Part] = {
 # Everything that no other part takes, so a new test runs in `make test` unless it is moved on purpose.
 MAIN = Part(
     "all() - "
-    + any_of(CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, MIGRATION, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS),
+    + any_of(
+        CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, MIGRATION, LIFECYCLE, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS
+    ),
     (
         *("kubernetes", "peers", "pods-client", "playwright", "prometheus", "pebble", "tinyproxy", "grpc-go"),
         *("debian-host", "nginx"),
@@ -142,7 +151,7 @@ UNIT = Part(
 
 # The names that KEELSON_SKIP accepts, and the tests that each one leaves out.
 SKIPPABLE: dict[str, str] = {
-    "age": "binary(=systemd) & test(/^volume_backup::/)",
+    "age": any_of("binary(=systemd) & test(/^volume_backup::/)", LIFECYCLE),
     "ansible": "test(=clients_work_unchanged)",
     "arm64-toolchain": f"{PLATFORMS} & test(arm64)",
     "containerd": "binary(=containerd) | binary(=local) | binary(=cluster) | binary(=clients) | binary(=chaos)",
@@ -167,10 +176,10 @@ SKIPPABLE: dict[str, str] = {
     "kubeadm-images": MIGRATION,
     "kubernetes": "binary(=differential)",
     "libfaketime": f"{CHAOS} | ({SYSTEMD})",
-    "manual-software": "binary(=systemd) & test(/^manual::(tasks|tutorial)::|^migration::/)",
+    "manual-software": "binary(=systemd) & test(/^manual::(tasks|tutorial)::|^migration::|^lifecycle::cluster/)",
     "nginx": NGINX_COMPARISON,
     "oauth2-proxy": "test(/^applications::oauth2_/)",
-    "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, MIGRATION, KERNEL, PLATFORMS),
+    "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, MIGRATION, LIFECYCLE, KERNEL, PLATFORMS),
     "pebble": "binary(=cluster) & (test(single_node_cluster_serves_kubectl) | test(/^acme::/))",
     "portmap": "test(/^node_network::host_port_/)",
     "peers": "test(/::peers::/)",
@@ -180,10 +189,10 @@ SKIPPABLE: dict[str, str] = {
     "python-clients": "test(=clients_work_unchanged) | test(=k9s_works_unchanged)",
     "release-2812775": "test(release_2812775_)",
     "release-65358c8": "test(release_65358c8_)",
-    "release-d361a4c": UPGRADE,
+    "release-d361a4c": any_of(UPGRADE, LIFECYCLE),
     "release-f2230b6": "test(release_f2230b6_)",
-    "s3-client": "binary(=systemd) & test(/^volume_backup::/)",
-    "s3-server": "binary(=systemd) & test(/^(s3|cluster_services|volume_backup|manual::tutorial)::/)",
+    "s3-client": any_of("binary(=systemd) & test(/^volume_backup::/)", LIFECYCLE),
+    "s3-server": "binary(=systemd) & test(/^(s3|cluster_services|volume_backup|manual::tutorial)::|^lifecycle::cluster/)",
     "systemd-resolved": "test(/^node_network::dns_/)",
     "tinyproxy": "test(/^acme::orders::.*proxy|^cluster_services::/)",
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
+const DISK_IMAGE: &str = "image";
 
 /// The part of a host that persists across boots.
 struct NspawnConfig {
@@ -65,6 +66,14 @@ impl Machine {
         Self::new(label, root(), directories, Some(tempfile::tempdir().expect("a folder")))
     }
 
+    /// Like [`Self::with_disk`], with a file system of its own, which a test can fill.
+    pub fn with_small_disk(label: &str, directories: &[(&Path, &str)]) -> Self {
+        let disk = tempfile::tempdir().expect("a folder");
+        let image = disk.path().join(DISK_IMAGE).display().to_string();
+        host(&["mkfs.ext4", "-q", "-m0", "-O^has_journal", &image, "8G"]);
+        Self::new(label, root(), directories, Some(disk))
+    }
+
     /// Like [`Self::with_disk`], with fence agents and a BMC simulator installed.
     pub fn with_fence_agents(label: &str, directories: &[(&Path, &str)]) -> Self {
         let system = testing::tool("debian-host-with-fence-agents").join("root");
@@ -89,7 +98,10 @@ impl Machine {
                 let [changes, work, root] =
                     ["changes", "work", "root"].map(|name| disk.path().join(name).display().to_string());
                 let layers = format!("lowerdir={},upperdir={changes},workdir={work}", system.display());
-                mount = format!("mkdir -p {changes} {work} {root}; mount -t overlay disk -o {layers} {root}");
+                if disk.path().join(DISK_IMAGE).exists() {
+                    mount = format!("mount -o loop {0}/{DISK_IMAGE} {0}; ", disk.path().display());
+                }
+                mount += &format!("mkdir -p {changes} {work} {root}; mount -t overlay disk -o {layers} {root}");
                 arguments.push(format!("--directory={root}"));
             }
         }

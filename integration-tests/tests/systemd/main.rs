@@ -16,6 +16,7 @@ mod host_problems;
 mod joining;
 mod kernel;
 mod kubelet_settings;
+mod lifecycle;
 mod machine;
 mod maintenance;
 mod manifests;

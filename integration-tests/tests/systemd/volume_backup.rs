@@ -8,7 +8,7 @@ use crate::machine::Machine;
 use crate::packages::MarkedBuilds;
 
 pub const PAGE: &str = "docs/storage/backups.md";
-const S3_SETTINGS: &str = "endpoint: https://10.0.0.99:9000
+pub const S3_SETTINGS: &str = "endpoint: https://10.0.0.99:9000
 accessKeyId: backups
 secretAccessKey: s3-password
 caFile: /keelson/public.crt
@@ -16,7 +16,7 @@ caFile: /keelson/public.crt
 const NODE_KEY: &str = "accessKeyId: nodes\nsecretAccessKey: node-password\n";
 const CERTIFICATE: &str = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s3 \
     -addext subjectAltName=IP:10.0.0.99 -addext basicConstraints=CA:FALSE -keyout private.key -out public.crt";
-const START_SERVER: &str = "mkdir -p /srv/s3/backups /srv/certs; cp /keelson/{public.crt,private.key} /srv/certs
+pub const START_SERVER: &str = "mkdir -p /srv/s3/backups /srv/certs; cp /keelson/{public.crt,private.key} /srv/certs
     systemd-run -E HOME=/srv -E MINIO_ROOT_USER=backups -E MINIO_ROOT_PASSWORD=s3-password -E MINIO_UPDATE=off \
         -E MINIO_BROWSER=off -E MINIO_CI_CD=on /keelson/minio server --certs-dir /srv/certs /srv/s3";
 const MC: &str = "MC_UPDATE=off MC_HOST_admin=https://backups:s3-password@10.0.0.99:9000 \
@@ -57,7 +57,7 @@ fn block(language: &str) -> String {
     found.expect("a code block").to_owned()
 }
 
-fn copy_tools(builds: &MarkedBuilds) {
+pub fn copy_tools(builds: &MarkedBuilds) {
     let directory = builds.directory.path();
     for (tool, path) in [
         ("s3-server", "env/bin/minio"),
@@ -75,7 +75,7 @@ fn copy_tools(builds: &MarkedBuilds) {
     assert!(output.expect("run sh").status.success());
 }
 
-fn install_restic(host: &Machine) {
+pub fn install_restic(host: &Machine) {
     run(host, "ln -s /keelson/restic.bin /usr/local/bin/restic");
 }
 

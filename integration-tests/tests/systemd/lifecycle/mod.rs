@@ -1,0 +1,109 @@
+//! A year of operation: a seeded sequence of what operators do, on hosts that are installed from packages, while
+//! certificates, tokens and backups expire within minutes.
+
+mod clients;
+mod fleet;
+mod invariants;
+mod plan;
+mod steps;
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::{Duration, Instant};
+
+use clients::History;
+use fleet::Fleet;
+use invariants::Baselines;
+use plan::{FIRST_CONTROL_PLANE, FIRST_WORKER, Role, Step};
+use testing::env_number;
+
+use crate::machine::Machine;
+use crate::manual::typed;
+
+/// How long the cluster may take to recover from a step, on a machine that runs six hosts.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
+
+struct Run {
+    fleet: Fleet,
+    rows: History,
+    objects: History,
+    baselines: Baselines,
+}
+
+#[track_caller]
+fn retry<T>(what: &str, timeout: Duration, attempt: impl Fn() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(error) => assert!(Instant::now() < deadline, "waited {timeout:?} for {what}: {error}"),
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
+}
+
+/// Repeats a script until it succeeds, and returns its output.
+#[track_caller]
+fn wait_for(machine: &Machine, script: &str, timeout: Duration) -> String {
+    retry("a command", timeout, || typed(machine, script))
+}
+
+impl Run {
+    fn install(&mut self) {
+        self.fleet.boot(FIRST_CONTROL_PLANE, Role::ControlPlane);
+        self.fleet.boot(FIRST_WORKER, Role::Worker);
+        self.apply("", None);
+        for id in self.fleet.running() {
+            clients::load_images(self.fleet.machine(id));
+        }
+        clients::start(&self.fleet);
+        self.check_invariants();
+    }
+
+    fn run_step(&mut self, number: usize, step: Step) {
+        clients::take_failed_requests(&self.fleet);
+        self.carry_out(step);
+        let failures = clients::take_failed_requests(&self.fleet);
+        assert!(
+            failures.is_empty() || steps::is_disruptive(step.action),
+            "requests failed at\n{failures}"
+        );
+        self.check_failover(number);
+        self.check_invariants();
+    }
+}
+
+#[test]
+fn cluster_survives_a_year_of_operation() {
+    let seed = env_number("KEELSON_SEED", 0);
+    let only = std::env::var("KEELSON_SCENARIOS").unwrap_or_default();
+    let only = Vec::from_iter(only.split([',', ' ']).filter(|name| !name.is_empty()));
+    let plan = plan::draw(seed, env_number("KEELSON_CASES", 1), &only);
+    let mut run = Run {
+        fleet: Fleet::new(plan.starts_from_release),
+        rows: History::new("rows"),
+        objects: History::new("objects"),
+        baselines: Baselines::default(),
+    };
+    let started = Instant::now();
+    let mut begun = 0;
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        run.install();
+        for step in &plan.steps {
+            begun += 1;
+            let total = plan.steps.len();
+            eprintln!("--- {:.0?}, step {begun} of {total}: {step:?}", started.elapsed());
+            run.run_step(begun, *step);
+        }
+    }));
+    if let Err(panic) = outcome {
+        run.fleet.print_journals();
+        eprintln!(
+            "to repeat: make test-full PART=lifecycle SEED={seed} ONLY={}",
+            only.join(",")
+        );
+        for step in &plan.steps[..begun] {
+            eprintln!("  {step:?}");
+        }
+        resume_unwind(panic);
+    }
+}

@@ -1,0 +1,285 @@
+//! Carries out each step as the manual says.
+
+use std::time::Duration;
+
+use super::clients::load_images;
+use super::fleet::{BUILDS, CERTIFICATE_LIFETIME, name};
+use super::invariants::STATUS_TIMEOUT;
+use super::plan::{Action, BadSetting, HostId, Role, Step};
+use super::{RECOVERY_TIMEOUT, Run, retry, wait_for};
+use crate::cluster_config::run;
+use crate::machine::Machine;
+use crate::manual::typed;
+use crate::packages::check_daemons;
+
+const CLAIM: &str = "default/data-db-0";
+/// A renewal, or a command that was killed, may hold the rollout Lease for this long.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Whether clients may see errors during the step.
+pub fn is_disruptive(action: Action) -> bool {
+    matches!(
+        action,
+        Action::Lose(_) | Action::CutPower(_) | Action::FillDisk(_) | Action::StopDaemon(..)
+    )
+}
+
+/// Runs a command to its end, after an interrupted attempt if there is to be one. It waits for its turn as an operator
+/// would, but any other failure is returned.
+fn attempt(machine: &Machine, line: &str, interruption: Option<Duration>) -> Result<String, String> {
+    if let Some(delay) = interruption {
+        let killed = format!("timeout --signal=KILL {} {line}", delay.as_secs_f32());
+        match typed(machine, &killed) {
+            Ok(output) => return Ok(output),
+            Err(output) => eprintln!("$ {output}"),
+        }
+    }
+    retry("the rollout Lease", LEASE_TIMEOUT, || match typed(machine, line) {
+        Err(error) if error.contains("is changing the cluster") => Err(error),
+        outcome => Ok(outcome),
+    })
+}
+
+fn command(machine: &Machine, line: &str, interruption: Option<Duration>) {
+    let output = attempt(machine, line, interruption).unwrap_or_else(|error| panic!("{error}"));
+    eprintln!("$ {line}\n{output}");
+}
+
+fn assert_status_fails(machine: &Machine) {
+    wait_for(machine, "! keelson status", STATUS_TIMEOUT);
+}
+
+impl Run {
+    pub fn carry_out(&mut self, step: Step) {
+        let interruption = step.interruption;
+        match step.action {
+            Action::Configure => {
+                self.fleet.has_new_settings = true;
+                self.apply("", interruption);
+            }
+            Action::Add(host, role) => {
+                self.fleet.boot(host, role);
+                self.apply("", interruption);
+                load_images(self.fleet.machine(host));
+            }
+            Action::Remove(host) => self.remove(host, interruption),
+            Action::Lose(host) => self.lose(host, interruption),
+            Action::ChangeConfig => {
+                self.fleet.max_pods += 1;
+                self.apply("", interruption);
+            }
+            Action::BreakConfig(setting) => self.break_config(setting, interruption),
+            Action::Upgrade => {
+                self.fleet.build += 1;
+                self.apply("", interruption);
+                self.assert_build();
+            }
+            Action::RollBack => {
+                self.fleet.build -= 1;
+                let mut hosts = self.fleet.running();
+                hosts.sort_by_key(|id| self.fleet.hosts[id].role == Role::ControlPlane);
+                for id in hosts {
+                    command(self.fleet.machine(id), "keelson upgrade --back", None);
+                }
+                self.assert_build();
+            }
+            Action::RotateCa => command(
+                self.fleet.control_plane(),
+                "keelson pki rotate-ca --ssh root",
+                interruption,
+            ),
+            Action::Restore(host) => self.restore(host, interruption),
+            Action::MoveVolume(host) => {
+                let is_there = self.database_node() == name(host);
+                let target = if is_there { self.host_besides(host) } else { host };
+                self.move_database(target, interruption);
+            }
+            Action::Reboot(host) => self.reboot(host),
+            Action::CutPower(host) => {
+                self.fleet.power_off(host);
+                assert_status_fails(self.fleet.control_plane());
+                self.fleet.power_on(host);
+            }
+            Action::FillDisk(host) => self.fill_disk(host),
+            Action::StopDaemon(host, daemon) => {
+                let machine = self.fleet.machine(host);
+                run(machine, &format!("systemctl stop {daemon}"));
+                assert_status_fails(machine);
+                if ["kube-apiserver", "kubelet", "kube-proxy"].contains(&daemon) {
+                    assert_status_fails(self.fleet.control_plane_besides(host));
+                }
+                run(machine, &format!("systemctl start {daemon}"));
+            }
+            Action::PowerOff(host) => {
+                self.move_database_away(host);
+                let drain = format!("kubectl drain {}", name(host));
+                wait_for(self.fleet.control_plane(), &drain, RECOVERY_TIMEOUT);
+                run(self.fleet.machine(host), "systemctl stop kube-proxy");
+                self.fleet.power_off(host);
+            }
+            Action::PowerOn(host) => self.rejoin(host, interruption),
+            Action::Check => command(self.fleet.control_plane(), "keelson check", interruption),
+        }
+    }
+
+    pub fn apply(&self, flags: &str, interruption: Option<Duration>) {
+        let line = self.fleet.apply_command("") + flags;
+        command(&self.fleet.workstation, &line, interruption);
+    }
+
+    fn assert_build(&self) {
+        for id in self.fleet.running() {
+            let machine = self.fleet.machine(id);
+            if self.fleet.build == 0 {
+                run(
+                    machine,
+                    "/proc/$(systemctl show --value -p MainPID kubelet)/exe --version | grep -F 0.2.0",
+                );
+            } else {
+                check_daemons(
+                    machine,
+                    &["kubelet", "kube-proxy"],
+                    BUILDS[self.fleet.build],
+                    "/usr/bin",
+                );
+            }
+        }
+    }
+
+    fn host_besides(&self, host: HostId) -> HostId {
+        let mut others = self.fleet.running().into_iter();
+        others.find(|id| *id != host).expect("another host")
+    }
+
+    fn database_node(&self) -> String {
+        let script = "kubectl get pod db-0 -o jsonpath={.spec.nodeName} | grep .";
+        let node = wait_for(self.fleet.control_plane(), script, RECOVERY_TIMEOUT);
+        node.trim().to_owned()
+    }
+
+    fn move_database(&self, target: HostId, interruption: Option<Duration>) {
+        if self.database_node() != name(target) {
+            let line = format!("keelson volume move {CLAIM} --to {}", name(target));
+            command(self.fleet.control_plane(), &line, interruption);
+        }
+    }
+
+    fn move_database_away(&self, host: HostId) {
+        if self.database_node() == name(host) {
+            self.move_database(self.host_besides(host), None);
+        }
+    }
+
+    fn remove(&mut self, host: HostId, interruption: Option<Duration>) {
+        let target = name(self.host_besides(host));
+        let removed = self.fleet.hosts.remove(&host).expect("a host");
+        self.apply(
+            &format!(" --remove {} --move-volumes-to {target}", name(host)),
+            interruption,
+        );
+        command(&removed.machine, "keelson reset --yes", None);
+    }
+
+    fn lose(&mut self, host: HostId, interruption: Option<Duration>) {
+        self.move_database(host, None);
+        let select = "bash clients.sh sql 'select 1'";
+        wait_for(&self.fleet.workstation, select, RECOVERY_TIMEOUT);
+        let backed_up = self.rows.acknowledged(&self.fleet);
+        command(
+            self.fleet.control_plane(),
+            &format!("keelson volume backup {CLAIM}"),
+            None,
+        );
+        self.fleet.hosts.remove(&host);
+        self.rows.discard_all_but(&self.fleet, &backed_up);
+
+        let server = self.fleet.control_plane();
+        assert_status_fails(server);
+        command(server, &format!("keelson node remove {} --force", name(host)), None);
+        command(server, "keelson volume restore --lost --yes", interruption);
+        self.apply("", None);
+    }
+
+    fn break_config(&self, setting: BadSetting, interruption: Option<Duration>) {
+        let (line, expected) = match setting {
+            BadSetting::Immutable => {
+                let line = self.fleet.apply_command("");
+                run(
+                    &self.fleet.workstation,
+                    "echo 'network: {domain: other.test}' >>cluster.yaml",
+                );
+                (line, "network.domain")
+            }
+            BadSetting::UnknownFlag => (
+                self.fleet.apply_command("kube-scheduler: {no-such-flag: x}"),
+                "no-such-flag",
+            ),
+        };
+        let error = attempt(&self.fleet.workstation, &line, interruption).expect_err("a bad setting");
+        assert!(error.contains(expected), "{error}");
+    }
+
+    fn restore(&mut self, host: HostId, interruption: Option<Duration>) {
+        let backed_up = self.objects.acknowledged(&self.fleet);
+        let machine = self.fleet.machine(host);
+        command(machine, "keelson backup --output /root/backup", None);
+        let mut others = self.fleet.control_planes();
+        others.retain(|id| *id != host);
+        for id in &others {
+            run(
+                self.fleet.machine(*id),
+                "systemctl stop kube-apiserver && rm -r /var/lib/kube-apiserver",
+            );
+        }
+        self.objects.discard_all_but(&self.fleet, &backed_up);
+        command(machine, "keelson restore /root/backup --replace", interruption);
+        run(machine, "rm /root/backup");
+        for id in others {
+            run(self.fleet.machine(id), "systemctl start kube-apiserver");
+        }
+    }
+
+    /// The test powers a host on again, because its container exits instead.
+    fn reboot(&mut self, host: HostId) {
+        self.move_database_away(host);
+        let server = self.fleet.control_planes().into_iter().find(|id| *id != host);
+        let server = server.expect("another control plane");
+        let line = format!("keelson node reboot {} --yes{}", name(host), self.fleet.skip_flag());
+        let mut rebooting = self.fleet.hosts.remove(&host).expect("a host");
+        std::thread::scope(|scope| {
+            let command = scope.spawn(|| command(self.fleet.machine(server), &line, None));
+            while !command.is_finished() {
+                if rebooting.machine.has_shut_down() {
+                    rebooting.power_on(host, &self.fleet.workstation);
+                }
+                std::thread::sleep(Duration::from_millis(200));
+            }
+        });
+        self.fleet.hosts.insert(host, rebooting);
+    }
+
+    fn fill_disk(&self, host: HostId) {
+        let machine = self.fleet.machine(host);
+        run(
+            machine,
+            "fallocate --length 1T /root/filler || cat /dev/zero >>/root/filler || true",
+        );
+        assert_status_fails(self.fleet.control_plane_besides(host));
+        run(machine, "rm /root/filler");
+        // The kubelet has deleted them to free space, and there is no registry.
+        let has_space = format!("! kubectl describe node {} | grep disk-pressure", name(host));
+        wait_for(self.fleet.control_plane_besides(host), &has_space, RECOVERY_TIMEOUT);
+        load_images(machine);
+    }
+
+    fn rejoin(&mut self, host: HostId, interruption: Option<Duration>) {
+        let off_since = self.fleet.hosts[&host].off_since.expect("a host that is off");
+        std::thread::sleep(CERTIFICATE_LIFETIME.saturating_sub(off_since.elapsed()));
+        self.fleet.power_on(host);
+        let (machine, server) = (self.fleet.machine(host), self.fleet.control_plane());
+        assert_status_fails(machine);
+        let join = wait_for(server, "keelson token create --ttl 5m", RECOVERY_TIMEOUT);
+        command(machine, join.trim(), interruption);
+        wait_for(server, &format!("kubectl uncordon {}", name(host)), RECOVERY_TIMEOUT);
+    }
+}
