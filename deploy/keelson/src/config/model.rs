@@ -31,7 +31,7 @@ pub struct ClusterConfig {
     pub network: Network,
     /// API server settings.
     pub api: ApiSettings,
-    /// How long the certificates of nodes and administrators are valid, from `8m` to the default.
+    /// How long the certificates of nodes and administrators are valid, from `15m` to the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "go-duration", "default" = "8760h"))]
     pub certificate_lifetime: Option<String>,

@@ -109,9 +109,9 @@ fn certificates(config: &ClusterConfig, problems: &mut Problems) {
         return;
     };
     problems.require(
-        (Duration::from_mins(8)..=Duration::from_hours(8760)).contains(&lifetime),
+        (Duration::from_mins(15)..=Duration::from_hours(8760)).contains(&lifetime),
         "certificateLifetime",
-        "expected 8m to 8760h",
+        "expected 15m to 8760h",
     );
     let flags = config.extra_args.get(CONTROLLER_MANAGER);
     problems.require(

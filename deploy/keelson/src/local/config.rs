@@ -29,6 +29,10 @@ pub fn differences(file: &ClusterConfig) -> impl Iterator<Item = &'static str> {
             file.backup.is_some(),
             "backup: only volumes are backed up, and none of their backups expire",
         ),
+        (
+            file.certificate_lifetime.is_some(),
+            "certificateLifetime: the local nodes get certificates for a year",
+        ),
         (file.fencing.is_some(), "fencing: not used"),
         (
             !file.manifests.is_empty(),

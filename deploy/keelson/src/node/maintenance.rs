@@ -61,11 +61,11 @@ pub fn begin_within(command: &str, urgency: Urgency, timeout: Duration) -> Resul
         command,
         timeout.clamp(ELECTION_TIMEOUT, LEASE_TIMEOUT),
     ) {
-        Ok(lease) => lease,
-        Err(obstacle) => return warn_or_fail(obstacle).map(|()| None),
+        Ok(lease) => Some(lease),
+        Err(obstacle) => warn_or_fail(obstacle).map(|()| None)?,
     };
     block_on(retry(ELECTION_TIMEOUT, check_quorum))?.or_else(warn_or_fail)?;
-    Ok(Some(lease))
+    Ok(lease)
 }
 
 async fn check_quorum() -> Result<()> {

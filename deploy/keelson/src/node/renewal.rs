@@ -36,8 +36,7 @@ pub fn lifetime() -> Result<pki::Lifetime> {
         .certificate_lifetime())
 }
 
-/// Starts the renewals that cannot wait for [`TIMER`]. A failed one is repeated more often as the expiry approaches,
-/// and less often afterwards.
+/// Starts the renewals that cannot wait for [`TIMER`]. A failed one is repeated more often around the expiry.
 #[derive(Default)]
 pub struct UrgentRenewals {
     last_start: Option<Instant>,
@@ -45,10 +44,18 @@ pub struct UrgentRenewals {
 
 impl UrgentRenewals {
     pub fn start_if_due(&mut self) -> Result<()> {
-        let (_, left) = next_to_expire(&Path::new(CONFIG_DIR).join("pki"), OffsetDateTime::now_utc())?;
+        let pki = Path::new(CONFIG_DIR).join("pki");
+        let (_, left) = next_to_expire(&pki, OffsetDateTime::now_utc())?;
         let lifetime = lifetime()?;
-        let interval = lifetime.duration().min(left.abs() * 2) / 50;
-        if !lifetime.is_urgent(left) || self.last_start.is_some_and(|start| start.elapsed() < interval) {
+        let interval = (lifetime.duration().min(left.abs()) / 25_u8).min(time::Duration::HOUR);
+        if self.last_start.is_some_and(|start| start.elapsed() < interval) {
+            return Ok(());
+        }
+        // Commands such as `keelson token create` replace certificates without restarting the daemons.
+        let is_stale = || units::have_stale_credentials(&super::UNITS.map(|(unit, _)| unit), &pki);
+        let is_needed = lifetime.is_urgent(left) || (lifetime.is_configured() && is_stale());
+        // An operator who has disabled the timer manages the certificates.
+        if !is_needed || !TIMER.is_enabled() {
             return Ok(());
         }
         self.last_start = Some(Instant::now());

@@ -45,6 +45,10 @@ impl Lifetime {
         update_private(&dir.join(FILE), text.unwrap_or_default().as_bytes())
     }
 
+    pub fn is_configured(self) -> bool {
+        self.0.is_some()
+    }
+
     pub fn duration(self) -> Duration {
         self.0.unwrap_or(DEFAULT)
     }
@@ -57,7 +61,7 @@ impl Lifetime {
     /// Whether a renewal also replaces a certificate with this much time left. One that it keeps must outlast the next
     /// renewal, because only the daemons' certificates trigger that.
     pub(super) fn is_reissued(self, left: Duration) -> bool {
-        self.is_due(left) || (self.0.is_some() && left <= self.renew_before() * 3 / 2)
+        self.is_due(left) || (self.is_configured() && left <= self.renew_before() * 3 / 2)
     }
 
     /// Whether the renewal should have happened by now.

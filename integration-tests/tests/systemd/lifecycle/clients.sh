@@ -16,7 +16,8 @@ fetch_kubeconfig() {
 }
 
 sql() {
-    PGPASSWORD="test" timeout 20 chroot postgres psql --host 10.0.0.206 --username postgres --quiet --no-align --tuples-only --command "$1"
+    PGPASSWORD="test" timeout 20 chroot postgres /usr/lib/postgresql/15/bin/psql \
+        --host 10.0.0.206 --username postgres --quiet --no-align --tuples-only --command "$1"
 }
 
 get_page() {

@@ -13,7 +13,7 @@ use crate::packages::{MarkedBuilds, host};
 use crate::releases::PREVIOUS_MINOR;
 use crate::{traffic, volume_backup};
 
-pub const CERTIFICATE_LIFETIME: Duration = Duration::from_mins(8);
+pub const CERTIFICATE_LIFETIME: Duration = Duration::from_mins(15);
 pub const BACKUP_INTERVAL: Duration = Duration::from_mins(2);
 /// The directories of packages below `/keelson`, oldest first.
 pub const BUILDS: [&str; 3] = ["released", "old", "new"];

@@ -43,7 +43,6 @@ pub fn status(machine: &Machine) -> Result<Value, String> {
 
 impl Run {
     pub fn check_invariants(&mut self) {
-        self.check_one_cluster();
         self.check_workloads();
         self.check_histories();
         self.check_status();
@@ -53,7 +52,7 @@ impl Run {
         }
     }
 
-    fn check_one_cluster(&self) {
+    pub fn check_one_cluster(&self) {
         let control_planes = self.fleet.control_planes();
         let expected = Vec::from_iter(control_planes.iter().map(|id| name(*id)));
         let script = "keelson member list | awk '/leader|follower/ {print $1}' | sort -V";

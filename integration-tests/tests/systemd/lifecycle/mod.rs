@@ -67,6 +67,7 @@ impl Run {
             failures.is_empty() || steps::is_disruptive(step.action),
             "requests failed at\n{failures}"
         );
+        self.check_one_cluster();
         self.check_failover(number);
         self.check_invariants();
     }

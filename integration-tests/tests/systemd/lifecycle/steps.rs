@@ -103,12 +103,16 @@ impl Run {
             Action::FillDisk(host) => self.fill_disk(host),
             Action::StopDaemon(host, daemon) => {
                 let machine = self.fleet.machine(host);
-                run(machine, &format!("systemctl stop {daemon}"));
+                // A renewal would start it again.
+                run(machine, &format!("systemctl mask --runtime --now {daemon}"));
                 assert_status_fails(machine);
                 if ["kube-apiserver", "kubelet", "kube-proxy"].contains(&daemon) {
                     assert_status_fails(self.fleet.control_plane_besides(host));
                 }
-                run(machine, &format!("systemctl start {daemon}"));
+                run(
+                    machine,
+                    &format!("systemctl unmask --runtime {daemon}; systemctl start {daemon}"),
+                );
             }
             Action::PowerOff(host) => {
                 self.move_database_away(host);
