@@ -14,6 +14,7 @@ use std::process::Command;
 const DEFAULT_PORT: u16 = 3260;
 const DEFAULT_INTERFACE: &str = "default";
 const SESSIONS: &str = "/sys/class/iscsi_session";
+const TCP_TRANSPORT: &str = "/sys/class/iscsi_transport/tcp";
 const NODE_SETTINGS: [(&str, &str); 3] = [
     // After a reboot, the volume may belong to another node.
     ("node.startup", "manual"),
@@ -96,6 +97,13 @@ fn resolve_portal(portal: &str) -> Result<SocketAddr, VolumeError> {
     first.ok_or_else(|| VolumeError::Mount(format!("cannot resolve the iSCSI portal {portal:?}")))
 }
 
+/// iscsiadm would load the module itself, but the kubelet's unit lacks CAP_SYS_MODULE. If this fails, iscsiadm reports it.
+fn load_tcp_transport() {
+    if !Path::new(TCP_TRANSPORT).exists() {
+        let _ = run(Command::new("systemctl").args(["start", "modprobe@iscsi_tcp.service"]));
+    }
+}
+
 fn iscsiadm(selector: &[&str], arguments: &[&str]) -> Result<(), VolumeError> {
     run(Command::new("iscsiadm").args(selector).args(arguments)).map_err(|error| match error {
         VolumeError::Io { .. } => VolumeError::Mount(format!(
@@ -163,6 +171,7 @@ impl IscsiLun {
     }
 
     fn log_in(&self, portal: SocketAddr, chap: &ChapSettings) -> Result<(), VolumeError> {
+        load_tcp_transport();
         if let Some(initiator) = &self.initiator {
             let interface = ["--mode=iface", "--interface", &self.interface];
             iscsiadm(&interface, &[]).or_else(|_| iscsiadm(&interface, &["--op=new"]))?;
