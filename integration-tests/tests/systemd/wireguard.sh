@@ -60,13 +60,15 @@ add_node() {
     ip netns add "node$n"
     ip netns add "pod$n"
     ip link add "port$n" up master lan type veth peer name eth0 netns "node$n"
+    # A host route, as from the ptp plugin. With the whole network on the link, the TTL probe would be a broadcast.
     ip -n "node$n" -batch - <<END
 link set lo up
 link set eth0 up
 address add 198.51.100.$n/24 dev eth0
 route add default via 198.51.100.9
 link add pod up type veth peer name eth0 netns pod$n
-address add 10.244.$n.1/24 dev pod
+address add 10.244.$n.1/32 dev pod
+route add 10.244.$n.2 dev pod
 address add fd00:244:$n::1/64 dev pod nodad
 END
     ip -n "pod$n" -batch - <<END
