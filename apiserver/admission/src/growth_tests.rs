@@ -193,6 +193,18 @@ fn densest_objects_that_a_small_server_accepts_are_bounded() {
 }
 
 #[test]
+fn longest_list_key_stays_within_its_reservation() {
+    let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u".repeat(1_500_000)});
+    let mut object = seeds::workload("Deployment", json!({}));
+    object["metadata"] = json!({"name": "seed", "ownerReferences": [owner]});
+    let writes = measure_writes(object, &[]);
+    assert!(writes[0].is_accepted);
+    for write in writes {
+        assert!(write.cost.peak_bytes <= write.reserved, "{write:?}");
+    }
+}
+
+#[test]
 fn custom_resource_growth_is_bounded() {
     let spec = json!({"atomic": ["a"], "set": ["a"], "map": {"a": "b"}, "keyed": [{"name": "a"}]});
     let growth = Growth::new(json!({"apiVersion": "example.com/v1", "kind": "Widget", "spec": spec}))

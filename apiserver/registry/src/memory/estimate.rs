@@ -14,7 +14,8 @@ use crate::large_objects::MAX_DEPTH;
 /// Weight of an object that has members or may be defaulted as a list item.
 const OBJECT_WEIGHT: usize = 3 << 10;
 const VALUE_WEIGHT: usize = 512;
-const TEXT_BYTE_WEIGHT: usize = 8;
+/// The key of a list item, such as an owner's UID, is also copied into the managed fields.
+const TEXT_BYTE_WEIGHT: usize = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryEstimate {
