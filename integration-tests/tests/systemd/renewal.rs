@@ -1,7 +1,7 @@
 //! Expiring certificates are renewed automatically on every kind of node, and CAs are rotated on request.
 
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::machine::{Machine, poll};
 use crate::rotation::rotate_cas;
@@ -112,4 +112,21 @@ fn certificates_renew_and_cas_rotate_under_load() {
     let visits = ClientTraffic::start(&one, &[&one, &two]);
     rotate_cas(&one, &[&two]);
     visits.check();
+
+    eprintln!("--- the agents replace the certificates when their lifetime changes");
+    for (edit, days) in [
+        ("$a certificateLifetime: 2h", "in 0 days"),
+        ("/^certificateLifetime/d", "in 36"),
+    ] {
+        one.sh(&format!(
+            "keelson config get | sed '{edit}' | keelson config apply -f -"
+        ));
+        for machine in [&one, &two] {
+            poll(Instant::now() + TIMEOUT, days, || {
+                std::thread::sleep(Duration::from_secs(1));
+                keelson(machine, "status").is_ok_and(|report| report.contains(days))
+            });
+        }
+        visits.check();
+    }
 }

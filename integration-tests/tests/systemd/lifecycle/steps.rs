@@ -116,7 +116,11 @@ impl Run {
             }
             Action::PowerOff(host) => {
                 self.move_database_away(host);
-                let drain = format!("kubectl drain {}", name(host));
+                let drain = format!(
+                    "kubectl cordon {}; kubectl rollout restart deployment/web
+                    kubectl rollout status deployment/web --timeout=2m; sleep 10",
+                    name(host)
+                );
                 wait_for(self.fleet.control_plane(), &drain, RECOVERY_TIMEOUT);
                 run(self.fleet.machine(host), "systemctl stop kube-proxy");
                 self.fleet.power_off(host);
