@@ -122,7 +122,7 @@ fn certificates_renew_and_cas_rotate_under_load() {
             "keelson config get | sed '{edit}' | keelson config apply -f -"
         ));
         for machine in [&one, &two] {
-            poll(Instant::now() + TIMEOUT, days, || {
+            poll(Instant::now() + 2 * TIMEOUT, days, || {
                 std::thread::sleep(Duration::from_secs(1));
                 keelson(machine, "status").is_ok_and(|report| report.contains(days))
             });

@@ -3,9 +3,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use daemon::backoff::BackoffSchedule;
 use time::OffsetDateTime;
 
 use super::bundle::{JoinBundle, NodeDescription};
@@ -28,6 +29,8 @@ pub const TIMER: SystemdTimer = SystemdTimer {
     timer: include_str!("../../../systemd/keelson-renew.timer"),
 };
 
+const FIRST_RETRY: Duration = Duration::from_secs(15);
+
 /// The configured lifetime of certificates.
 pub fn lifetime() -> Result<pki::Lifetime> {
     Ok(super::files::applied()?
@@ -36,9 +39,10 @@ pub fn lifetime() -> Result<pki::Lifetime> {
         .certificate_lifetime())
 }
 
-/// Starts the renewals that cannot wait for [`TIMER`]. A failed one is repeated more often around the expiry.
+/// Starts the renewals that cannot wait for [`TIMER`]. A failed one backs off, except around the expiry.
 #[derive(Default)]
 pub struct UrgentRenewals {
+    attempts: u32,
     last_start: Option<Instant>,
 }
 
@@ -47,17 +51,20 @@ impl UrgentRenewals {
         let pki = Path::new(CONFIG_DIR).join("pki");
         let (_, left) = next_to_expire(&pki, OffsetDateTime::now_utc())?;
         let lifetime = lifetime()?;
-        let interval = (lifetime.duration().min(left.abs()) / 25_u8).min(time::Duration::HOUR);
-        if self.last_start.is_some_and(|start| start.elapsed() < interval) {
-            return Ok(());
-        }
         // Commands such as `keelson token create` replace certificates without restarting the daemons.
         let is_stale = || units::have_stale_credentials(&super::UNITS.map(|(unit, _)| unit), &pki);
         let is_needed = lifetime.is_urgent(left) || (lifetime.is_configured() && is_stale());
         // An operator who has disabled the timer manages the certificates.
         if !is_needed || !TIMER.is_enabled() {
+            *self = Self::default();
             return Ok(());
         }
+        let longest = (lifetime.duration().min(left.abs()) / 25_u8).min(time::Duration::HOUR);
+        let delay = BackoffSchedule::new(FIRST_RETRY, longest.unsigned_abs()).delay_after(self.attempts);
+        if self.last_start.is_some_and(|start| start.elapsed() < delay) {
+            return Ok(());
+        }
+        self.attempts += 1;
         self.last_start = Some(Instant::now());
         host::run("systemctl", &["start", "--no-block", TIMER.name]).map(drop)
     }
