@@ -88,6 +88,8 @@ fn deployment_growth_is_bounded() {
             for change in deployment::plan::plan(&state, now()) {
                 if let DeploymentChange::Create(mut set) = change {
                     set.metadata.uid = Some(hostname.into());
+                    // Otherwise the template's hash decides how many ReplicaSets are compared with it.
+                    set.metadata.name = Some(hostname.into());
                     state.replica_sets.push(set.into());
                 }
             }
