@@ -63,6 +63,8 @@ fn certificates_renew_and_cas_rotate_under_load() {
     for machine in [&one, &two] {
         assert_eq!(machine.property("keelson-renew.timer", "ActiveState"), "active");
         assert!(first_to_expire(machine).contains(" is valid for 36"), "nothing is due");
+        // The agent would renew a late certificate before the test has looked at it.
+        machine.sh("systemctl stop keelson-config");
     }
 
     eprintln!("--- a node that joined with a file asks the cluster");
@@ -109,6 +111,7 @@ fn certificates_renew_and_cas_rotate_under_load() {
     }
     poll(Instant::now() + TIMEOUT, "both nodes to be ready", are_ready);
 
+    one.sh("systemctl start keelson-config");
     let visits = ClientTraffic::start(&one, &[&one, &two]);
     rotate_cas(&one, &[&two]);
     visits.check();
