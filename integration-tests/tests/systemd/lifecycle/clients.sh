@@ -6,10 +6,10 @@ cd /root || exit
 
 # The kubeconfig expires like every other certificate.
 fetch_kubeconfig() {
-    local servers server copy
-    read -ra servers <servers
+    local addresses server copy
+    read -ra addresses <servers
     copy=$(mktemp -p .)
-    for server in "${servers[@]}"; do
+    for server in "${addresses[@]}"; do
         ssh "$server" cat $KUBECONFIG >"$copy" && install -D "$copy" $KUBECONFIG && break
     done
     rm "$copy"
