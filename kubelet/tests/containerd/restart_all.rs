@@ -37,7 +37,7 @@ async fn matching_exit_restarts_all_containers_once_in_the_same_sandbox() -> any
     let last: Vec<i32> = last
         .filter_map(|it| Some(it.last_state.as_ref()?.terminated.as_ref()?.exit_code))
         .collect();
-    assert_eq!(last, [42, 137]);
+    assert_eq!(last, [137, 42], "other, then source");
     let mut conditions = status.conditions.iter().flatten();
     assert!(conditions.any(|it| it.type_ == "AllContainersRestarting" && it.status == "False"));
 
