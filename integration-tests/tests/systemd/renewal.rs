@@ -92,6 +92,11 @@ fn certificates_renew_and_cas_rotate_under_load() {
     eprintln!("--- a control plane issues its own");
     let own = [PKI, "/var/lib/keelson/cluster/pki/one"];
     set_expiry(5, &one, &one, "one", "kubelet", &own);
+    // Only a renewal restarts the daemons, so no other command may replace their certificates.
+    let certificate = || one.run(["cat", &format!("{PKI}/kubelet.crt")]);
+    let expiring = certificate();
+    keelson(&one, "token create").expect("a command");
+    assert_eq!(certificate(), expiring);
     one.run(["systemctl", "start", "keelson-renew"]);
     assert!(first_to_expire(&one).contains(" is valid for 36"));
     DAEMONS.iter().for_each(|daemon| wait_until_active(&one, daemon));

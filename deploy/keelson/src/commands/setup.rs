@@ -344,7 +344,7 @@ fn add(node_list: &mut NodeList, name: &str, address: IpAddr, control_plane: boo
     let _ = block_on(async { removal::unblock_registration(&node_list.api()?, name).await })?;
     // If this node's data were lost, its API server would have to query the new one before bootstrapping.
     if control_plane {
-        install::refresh(&node_list.refresh()?)?;
+        install::refresh(node_list.refresh()?)?;
     }
     output::line(format_args!(
         "wrote {}; copy it to {name}, run `keelson join` with it there, then delete it",
@@ -400,7 +400,7 @@ pub fn renew(directory: Option<&Path>) -> Result<bool> {
     if node_list.is_empty() || directory.is_some_and(|directory| directory != cluster.join("pki")) {
         return Ok(false);
     }
-    let _lease = maintenance::begin("pki renew", Urgency::Requested)?;
+    let _lease = maintenance::begin("pki renew", Urgency::Requested, maintenance::LEASE_TIMEOUT)?;
     install::install_credentials(&node_list.renew(OffsetDateTime::now_utc())?)?;
     output::line("renewed all certificates; restarting the daemons that use them");
     units::restart_control_plane()?;

@@ -465,10 +465,7 @@ fn report_certificates(now: OffsetDateTime) -> Result<usize> {
     );
     let remedy = if crate::node::renewal::lifetime()?.is_late(first.not_after - now) {
         "; renew them with `keelson pki renew`"
-    } else if units::have_stale_credentials(
-        &crate::node::UNITS.map(|(unit, _)| unit),
-        &Path::new(CONFIG_DIR).join("pki"),
-    ) {
+    } else if units::any_has_stale_credentials() {
         "; a daemon still uses earlier ones, so run `keelson pki renew --due`"
     } else {
         ""

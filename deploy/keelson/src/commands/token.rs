@@ -59,7 +59,7 @@ pub fn token(command: &TokenCommand) -> Result<()> {
     match command {
         TokenCommand::Create { control_plane, ttl } => {
             sync_node_list_or_warn(&mut node_list)?;
-            install::refresh(&node_list.refresh()?)?;
+            install::refresh(node_list.refresh()?)?;
             output::line(create(&node_list, *control_plane, *ttl)?);
         }
         TokenCommand::List => {

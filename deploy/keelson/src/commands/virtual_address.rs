@@ -26,7 +26,7 @@ pub struct VirtualAddressArguments {
 
 /// Stores the address in the cluster and adds it to this node's API server certificate.
 pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
-    let _lease = maintenance::begin("virtual-address", Urgency::Requested)?;
+    let _lease = maintenance::begin("virtual-address", Urgency::Requested, maintenance::LEASE_TIMEOUT)?;
     let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
     ensure!(!node_list.is_empty(), "this host is not a control plane node");
     sync_node_list_or_warn(&mut node_list)?;
@@ -36,7 +36,9 @@ pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
     let address = node_list.virtual_address();
     let address = address.context("the cluster has no virtual IP yet; give an unused address as the argument")?;
     // Update the certificate first, so that it is valid as soon as the address is reachable.
-    install::refresh(&node_list.refresh()?)?;
+    let bundle = node_list.refresh()?;
+    install::install_credentials(&bundle)?;
+    install::refresh(bundle)?;
     if units::have_stale_credentials(&["kube-apiserver"], &Path::new(install::CONFIG_DIR).join("pki")) {
         units::restart_one("kube-apiserver")?;
     }

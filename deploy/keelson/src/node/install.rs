@@ -95,9 +95,13 @@ fn report_firewalls(programs: &Path) {
     }
 }
 
-/// Updates the files of a running node. Its daemons read them at their next start.
-pub fn refresh(bundle: &JoinBundle) -> Result<()> {
-    install_credentials(bundle)?;
+/// Updates the API servers that a running node knows. Its daemons read the files at their next start. Existing
+/// certificates are left to the renewal, which also restarts the daemons that use them.
+pub fn refresh(mut bundle: JoinBundle) -> Result<()> {
+    let pki = Path::new(CONFIG_DIR).join("pki");
+    let is_updated = |name: &String| name.ends_with(".kubeconfig") || !pki.join(name).exists();
+    bundle.credentials.retain(|name, _| is_updated(name));
+    install_credentials(&bundle)?;
     files::set_up(&bundle.machine, files::applied()?)
 }
 

@@ -11,7 +11,7 @@ use crate::cluster::rollout::retry;
 use crate::system::{block_on, host, output};
 
 /// Shorter than the timeout of keelson-renew.service.
-const LEASE_TIMEOUT: Duration = Duration::from_secs(600);
+pub const LEASE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The Lease's previous holder may just have restarted the leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,12 +37,7 @@ impl Urgency {
 
 /// Waits for the rollout Lease, and checks that the other API servers keep quorum. Keep the result until the restarts
 /// are done.
-pub fn begin(command: &str, urgency: Urgency) -> Result<Option<RolloutLease>> {
-    begin_within(command, urgency, LEASE_TIMEOUT)
-}
-
-/// [`begin`], with a shorter wait for the Lease.
-pub fn begin_within(command: &str, urgency: Urgency, timeout: Duration) -> Result<Option<RolloutLease>> {
+pub fn begin(command: &str, urgency: Urgency, timeout: Duration) -> Result<Option<RolloutLease>> {
     // A restart of a stopped API server cannot make things worse, and may be the remedy.
     if lease::is_held_by_caller() || host::run("systemctl", &["is-active", "--quiet", "kube-apiserver"]).is_err() {
         return Ok(None);

@@ -51,9 +51,8 @@ impl UrgentRenewals {
         let pki = Path::new(CONFIG_DIR).join("pki");
         let (_, left) = next_to_expire(&pki, OffsetDateTime::now_utc())?;
         let lifetime = lifetime()?;
-        // Commands such as `keelson token create` replace certificates without restarting the daemons.
-        let is_stale = || units::have_stale_credentials(&super::UNITS.map(|(unit, _)| unit), &pki);
-        let is_needed = lifetime.is_urgent(left) || (lifetime.is_configured() && is_stale());
+        // After an interrupted renewal, short certificates that are still in use may expire before the timer runs.
+        let is_needed = lifetime.is_urgent(left) || (lifetime.is_configured() && units::any_has_stale_credentials());
         // An operator who has disabled the timer manages the certificates.
         if !is_needed || !TIMER.is_enabled() {
             *self = Self::default();
@@ -75,8 +74,8 @@ pub fn renew_due(now: OffsetDateTime) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     let _lease = match restart_urgency(now)? {
         Some((urgency, left)) => {
-            let patience = (left / 4_u8).try_into().unwrap_or_default();
-            maintenance::begin_within("pki renew", urgency, patience).context("the renewal is postponed")?
+            let lease_timeout = (left / 4_u8).try_into().unwrap_or_default();
+            maintenance::begin("pki renew", urgency, lease_timeout).context("the renewal is postponed")?
         }
         None => None,
     };

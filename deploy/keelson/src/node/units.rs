@@ -61,6 +61,12 @@ pub fn have_stale_credentials(units: &[&str], pki: &Path) -> bool {
     })
 }
 
+/// [`have_stale_credentials`] for all of this node's daemons.
+pub fn any_has_stale_credentials() -> bool {
+    let pki = Path::new(super::install::CONFIG_DIR).join("pki");
+    have_stale_credentials(&super::UNITS.map(|(unit, _)| unit), &pki)
+}
+
 /// The certificates and keys that systemd copies for a daemon.
 fn credential_files(unit: &str) -> impl Iterator<Item = &'static str> {
     let text = super::UNITS

@@ -85,7 +85,7 @@ pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
     let _lease = if arguments.back {
         None
     } else {
-        maintenance::begin("upgrade", Urgency::Requested)?
+        maintenance::begin("upgrade", Urgency::Requested, maintenance::LEASE_TIMEOUT)?
     };
     let _alone = lock()?;
     contents::remove_leftovers(Path::new(WORK_DIR));
