@@ -176,7 +176,7 @@ SKIPPABLE: dict[str, str] = {
     "kubeadm-images": MIGRATION,
     "kubernetes": "binary(=differential)",
     "libfaketime": f"{CHAOS} | ({SYSTEMD})",
-    "manual-software": "binary(=systemd) & test(/^manual::(tasks|tutorial)::|^migration::|^lifecycle::cluster/)",
+    "manual-software": any_of("binary(=systemd) & test(/^manual::(tasks|tutorial)::|^migration::/)", LIFECYCLE),
     "nginx": NGINX_COMPARISON,
     "oauth2-proxy": "test(/^applications::oauth2_/)",
     "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, MIGRATION, LIFECYCLE, KERNEL, PLATFORMS),
@@ -192,7 +192,7 @@ SKIPPABLE: dict[str, str] = {
     "release-d361a4c": any_of(UPGRADE, LIFECYCLE),
     "release-f2230b6": "test(release_f2230b6_)",
     "s3-client": any_of("binary(=systemd) & test(/^volume_backup::/)", LIFECYCLE),
-    "s3-server": "binary(=systemd) & test(/^(s3|cluster_services|volume_backup|manual::tutorial)::|^lifecycle::cluster/)",
+    "s3-server": any_of("binary(=systemd) & test(/^(s3|cluster_services|volume_backup|manual::tutorial)::/)", LIFECYCLE),
     "systemd-resolved": "test(/^node_network::dns_/)",
     "tinyproxy": "test(/^acme::orders::.*proxy|^cluster_services::/)",
 }

@@ -12,7 +12,7 @@ use client::kubeconfig;
 
 use super::member::MembershipClient;
 use crate::local::CgroupHierarchies;
-use crate::node::host_state::HostState;
+use crate::node::host_state::{HostState, STORE_DIR};
 use crate::node::install::{CONFIG_DIR, UNITS};
 use crate::node::{CLUSTER_DIR, agent, containerd, files};
 use crate::pki;
@@ -65,7 +65,7 @@ const OWNED_PATHS: [&str; 34] = [
     "/var/lib/cni/networks/keelson",
     "/var/lib/kubelet",
     "/var/lib/kube-proxy",
-    "/var/lib/kube-apiserver",
+    STORE_DIR,
     "/var/lib/keelson/upgrade",
     CLUSTER_DIR,
 ];

@@ -105,11 +105,12 @@ fn networks(config: &ClusterConfig, problems: &mut Problems) {
 }
 
 fn certificates(config: &ClusterConfig, problems: &mut Problems) {
-    let Some(lifetime) = config.certificate_lifetime.as_deref().and_then(times::duration::parse) else {
+    let lifetime = config.certificate_lifetime();
+    if !lifetime.is_configured() {
         return;
-    };
+    }
     problems.require(
-        (Duration::from_mins(15)..=Duration::from_hours(8760)).contains(&lifetime),
+        (Duration::from_mins(15)..=Duration::from_hours(8760)).contains(&lifetime.duration().unsigned_abs()),
         "certificateLifetime",
         "expected 15m to 8760h",
     );

@@ -13,7 +13,7 @@ use crate::config::daemons::{API_SERVER, environment};
 use crate::pki;
 
 /// kube-apiserver deletes it at its next start, whether or not it has data.
-const REQUEST_FILE: &str = "/var/lib/kube-apiserver/bootstrap";
+const REQUEST_FILE: &str = "bootstrap";
 
 /// Whether this host was set up as a control plane node, but has no data to start from.
 pub fn is_data_missing() -> bool {
@@ -28,7 +28,8 @@ pub fn is_data_missing() -> bool {
 
 /// Lets the API server that `start` starts create a cluster, and no later one.
 pub fn permit_during(start: impl FnOnce() -> Result<()>) -> Result<()> {
-    pki::write_private(Path::new(REQUEST_FILE), b"")?;
+    let request = format!("{STORE_DIR}/{REQUEST_FILE}");
+    pki::write_private(Path::new(&request), b"")?;
     let started = start();
-    started.and(super::files::write_file(REQUEST_FILE, None, true))
+    started.and(super::files::write_file(&request, None, true))
 }

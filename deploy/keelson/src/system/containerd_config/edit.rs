@@ -126,7 +126,11 @@ pub fn cni_directories(config: &DocumentMut) -> Vec<&str> {
 pub fn has_systemd_cgroups(dump: &DocumentMut) -> bool {
     let plugin = layout(dump).runtime;
     let name = text(dump, &["plugins", plugin, "containerd", "default_runtime_name"]).unwrap_or("runc");
-    let option = get(dump, &runtime_option(plugin, name, "SystemdCgroup"));
+    uses_systemd_cgroups(dump, name)
+}
+
+fn uses_systemd_cgroups(dump: &DocumentMut, runtime: &str) -> bool {
+    let option = get(dump, &runtime_option(layout(dump).runtime, runtime, "SystemdCgroup"));
     option.and_then(Item::as_bool).unwrap_or(false)
 }
 
@@ -274,10 +278,7 @@ pub fn add_unpack_config(config: &mut DocumentMut, other_snapshotter: Option<&st
 /// Whether the output of `containerd config dump` has the settings without which no pod starts.
 pub fn is_applied(dump: &DocumentMut, settings: &NodeSettings) -> bool {
     let layout = layout(dump);
-    let has_driver = |name: &String| {
-        let option = get(dump, &runtime_option(layout.runtime, name, "SystemdCgroup"));
-        option.and_then(Item::as_bool).unwrap_or(false) == settings.systemd_cgroups
-    };
+    let has_driver = |name: &String| uses_systemd_cgroups(dump, name) == settings.systemd_cgroups;
     text(dump, layout.pause_image) == Some(PAUSE_IMAGE) && runc_like_runtimes(dump).iter().all(has_driver)
 }
 

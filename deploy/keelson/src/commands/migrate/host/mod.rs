@@ -31,6 +31,13 @@ pub enum HostStep {
         #[arg(long)]
         control_plane: bool,
     },
+    #[command(flatten)]
+    Prepared(PreparedStep),
+}
+
+/// The steps that need the state that [`HostStep::Prepare`] has stored.
+#[derive(clap::Subcommand)]
+pub enum PreparedStep {
     StopKubeadm(Leader),
     /// Reads the cluster configuration from standard input.
     SwitchToKeelson,
@@ -64,30 +71,35 @@ pub struct Leader {
 
 pub fn run(step: &HostStep) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
-    let load_state = || MigrationState::load()?.context("no migration has been started on this host");
     match step {
         HostStep::Prepare { name, control_plane } => {
             to_keelson::prepare(name, *control_plane, serde_json::from_str(&read_input()?)?)
         }
-        HostStep::StopKubeadm(leader) => to_keelson::stop_kubeadm(&mut load_state()?, leader.address),
-        HostStep::SwitchToKeelson => {
-            to_keelson::switch(&mut load_state()?, &ConfigFile::read("-".as_ref())?.check(None)?)
+        HostStep::Prepared(step) => {
+            let mut state = MigrationState::load()?.context("no migration has been started on this host")?;
+            run_prepared(step, &mut state)
         }
-        HostStep::JoinKeelson => to_keelson::join(&mut load_state()?, &read_bundle()?),
-        HostStep::SwitchKubelet => {
-            let state = &mut load_state()?;
+    }
+}
+
+fn run_prepared(step: &PreparedStep, state: &mut MigrationState) -> Result<()> {
+    match step {
+        PreparedStep::StopKubeadm(leader) => to_keelson::stop_kubeadm(state, leader.address),
+        PreparedStep::SwitchToKeelson => to_keelson::switch(state, &ConfigFile::read("-".as_ref())?.check(None)?),
+        PreparedStep::JoinKeelson => to_keelson::join(state, &read_bundle()?),
+        PreparedStep::SwitchKubelet => {
             let bundle = state.control_plane.is_none().then(read_bundle).transpose()?;
             kubelet::switch(state, bundle.as_ref())
         }
-        HostStep::CheckReturn { drop_unsupported } => to_kubeadm::check(&load_state()?, *drop_unsupported),
-        HostStep::RestoreKubelet => kubelet::restore(&mut load_state()?),
-        HostStep::LeaveKeelson(leader) => to_kubeadm::leave_keelson(&mut load_state()?, leader.address),
-        HostStep::RenewLease(leader) => node_lease::renew(&load_state()?.node, leader.address),
-        HostStep::SwitchToKubeadm { drop_unsupported } => to_kubeadm::switch(&mut load_state()?, *drop_unsupported),
-        HostStep::JoinKubeadm(leader) => to_kubeadm::join(&mut load_state()?, leader.address),
-        HostStep::Recover => recover(&mut load_state()?),
-        HostStep::RemoveKeelson => clean_up::remove_keelson(&mut load_state()?),
-        HostStep::Finish => clean_up::remove_kubeadm(&mut load_state()?),
+        PreparedStep::CheckReturn { drop_unsupported } => to_kubeadm::check(state, *drop_unsupported),
+        PreparedStep::RestoreKubelet => kubelet::restore(state),
+        PreparedStep::LeaveKeelson(leader) => to_kubeadm::leave_keelson(state, leader.address),
+        PreparedStep::RenewLease(leader) => node_lease::renew(&state.node, leader.address),
+        PreparedStep::SwitchToKubeadm { drop_unsupported } => to_kubeadm::switch(state, *drop_unsupported),
+        PreparedStep::JoinKubeadm(leader) => to_kubeadm::join(state, leader.address),
+        PreparedStep::Recover => recover(state),
+        PreparedStep::RemoveKeelson => clean_up::remove_keelson(state),
+        PreparedStep::Finish => clean_up::remove_kubeadm(state),
     }
 }
 

@@ -161,7 +161,7 @@ impl Planner<'_> {
     fn plan_if_lost(&self, volume: &LocalVolume) -> Result<Option<Restore>> {
         let pending = RestoreRequest::pending_in_object(&volume.object);
         let is_node_ready = self.placement.is_ready(&volume.node);
-        if !plan::is_lost(volume, is_node_ready) {
+        if !plan::is_lost(volume, pending.as_ref(), is_node_ready) {
             if pending.is_some() {
                 let claim = volume.claim();
                 output::line(format_args!(

@@ -54,10 +54,9 @@ pub(super) fn choose_point<'a>(
 
 /// Whether `--lost` restores the volume. An unfinished restore in place is no reason: the volume may have been in use
 /// since, and what was written meanwhile is in no backup.
-pub(super) fn is_lost(volume: &LocalVolume, is_node_ready: bool) -> bool {
-    let is_relocating = RestoreRequest::pending_in_object(&volume.object)
-        .is_some_and(|request| request.existing_data == ExistingData::SetAside);
-    !is_node_ready || has_no_data(volume) || is_relocating
+pub(super) fn is_lost(volume: &LocalVolume, pending: Option<&RestoreRequest>, is_node_ready: bool) -> bool {
+    let was_relocated = pending.is_some_and(|request| request.existing_data == ExistingData::SetAside);
+    !is_node_ready || has_no_data(volume) || was_relocated
 }
 
 pub(super) fn check_fits(volume: &LocalVolume, point: &RestorePoint) -> Result<()> {
@@ -321,7 +320,13 @@ mod tests {
             (false, false, in_place, true),
         ] {
             let volume = annotated_volume(has_no_data, pending);
-            assert_eq!(is_lost(&volume, is_node_ready), expected, "{}", volume.object);
+            let request = RestoreRequest::pending_in_object(&volume.object);
+            assert_eq!(
+                is_lost(&volume, request.as_ref(), is_node_ready),
+                expected,
+                "{}",
+                volume.object
+            );
         }
     }
 
