@@ -76,9 +76,11 @@ impl CertificateRotator {
     }
 
     async fn renew(&self, client: &Client) -> anyhow::Result<()> {
-        let key = match self.key == self.certificate {
-            true => KeyPair::generate()?,
-            false => KeyPair::from_pem(&daemon::text::read(&self.key)?).context("expected a key in PKCS#8")?,
+        let key = if self.key == self.certificate {
+            KeyPair::generate()?
+        } else {
+            let key = daemon::pem::key(daemon::text::read(&self.key)?.as_bytes()).map_err(anyhow::Error::msg)?;
+            KeyPair::try_from(daemon::pem::to_pkcs8(&key)).context("unsupported kind of key")?
         };
         let requests = client.api::<CertificateSigningRequest>();
         let name = requests.create(&self.request(&key)?).await?.name().to_owned();

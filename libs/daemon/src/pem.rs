@@ -3,12 +3,17 @@
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use yasna::models::ObjectIdentifier;
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 /// OpenSSL's other labels for certificates. A trusted certificate is followed by its trust settings.
 const ALTERNATIVE_LABELS: [&str; 2] = ["TRUSTED CERTIFICATE-----", "X509 CERTIFICATE-----"];
 const CERTIFICATE_LABEL: &str = "CERTIFICATE-----";
+
+const RSA_ENCRYPTION: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
+const EC_PUBLIC_KEY: &[u64] = &[1, 2, 840, 10045, 2, 1];
+const P256: &[u64] = &[1, 2, 840, 10045, 3, 1, 7];
 
 /// Normalizes PEM: one marker per line, no indentation, and standard labels.
 ///
@@ -82,6 +87,29 @@ pub fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| match text.contains(CERTIFICATE_LABEL) {
         true => "expected a PEM private key, found a certificate".to_owned(),
         false => "expected a PEM private key, found none".to_owned(),
+    })
+}
+
+/// The key as PKCS #8 DER, which is the only format that ring and rcgen read for every algorithm. kubeadm and OpenSSL
+/// write PKCS #1 and SEC 1. A SEC 1 key is taken to be on the curve P-256, so its reader refuses any other.
+pub fn to_pkcs8(key: &PrivateKeyDer<'_>) -> Vec<u8> {
+    let (algorithm, curve) = match key {
+        PrivateKeyDer::Pkcs1(_) => (RSA_ENCRYPTION, None),
+        PrivateKeyDer::Sec1(_) => (EC_PUBLIC_KEY, Some(P256)),
+        _ => return key.secret_der().to_vec(),
+    };
+    yasna::construct_der(|writer| {
+        writer.write_sequence(|fields| {
+            fields.next().write_u8(0);
+            fields.next().write_sequence(|identifier| {
+                identifier.next().write_oid(&ObjectIdentifier::from_slice(algorithm));
+                match curve {
+                    Some(curve) => identifier.next().write_oid(&ObjectIdentifier::from_slice(curve)),
+                    None => identifier.next().write_null(),
+                }
+            });
+            fields.next().write_bytes(key.secret_der());
+        });
     })
 }
 

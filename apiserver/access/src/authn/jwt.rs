@@ -11,8 +11,8 @@ use ring::signature::{
     RSA_PKCS1_2048_8192_SHA512, RSA_PKCS1_SHA256, RSA_PSS_2048_8192_SHA256, RSA_PSS_2048_8192_SHA384,
     RSA_PSS_2048_8192_SHA512, RsaKeyPair, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey,
 };
+use rustls_pki_types::SubjectPublicKeyInfoDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use x509_parser::prelude::FromDer;
@@ -230,14 +230,6 @@ fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Converts a SEC1 P-256 key to PKCS#8.
-fn pkcs8(sec1: &[u8]) -> Vec<u8> {
-    const VERSION: [u8; 3] = [0x02, 0x01, 0x00];
-    // The SubjectPublicKeyInfo's algorithm identifier, without the outer header.
-    let algorithm = &SPKI_PREFIX[2..23];
-    der(0x30, &[&VERSION, algorithm, &der(0x04, sec1)].concat())
-}
-
 /// Strips leading zero bytes.
 fn unsigned(number: &[u8]) -> Vec<u8> {
     let zeros = number.iter().take_while(|b| **b == 0).count();
@@ -261,22 +253,12 @@ impl JwtSigner {
     /// # Errors
     /// [`JwtError::Key`].
     pub fn from_pem(pem: &[u8]) -> Result<JwtSigner, JwtError> {
-        let der = PrivateKeyDer::from_pem_slice(pem).map_err(|_| JwtError::Key)?;
+        let key = daemon::pem::to_pkcs8(&daemon::pem::key(pem).map_err(|_| JwtError::Key)?);
         let random = SystemRandom::new();
-        let bytes = der.secret_der();
-        let pair = match &der {
-            PrivateKeyDer::Pkcs1(_) => RsaKeyPair::from_der(bytes).ok().map(SigningKeyPair::Rsa),
-            PrivateKeyDer::Sec1(_) => {
-                EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &pkcs8(bytes), &random)
-                    .ok()
-                    .map(SigningKeyPair::Ec)
-            }
-            _ => EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, bytes, &random)
-                .ok()
-                .map(SigningKeyPair::Ec)
-                .or_else(|| RsaKeyPair::from_pkcs8(bytes).ok().map(SigningKeyPair::Rsa)),
+        let pair = match EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &key, &random) {
+            Ok(pair) => SigningKeyPair::Ec(pair),
+            Err(_) => SigningKeyPair::Rsa(RsaKeyPair::from_pkcs8(&key).map_err(|_| JwtError::Key)?),
         };
-        let pair = pair.ok_or(JwtError::Key)?;
         let public = match &pair {
             SigningKeyPair::Ec(pair) => PublicKey::from_ec_point(pair.public_key().as_ref()),
             SigningKeyPair::Rsa(pair) => PublicKey::from_rsa(pair.public().as_ref()),

@@ -17,10 +17,10 @@ pub(crate) enum Error {
     /// Not PEM, or the wrong label.
     #[error("expected a PEM block {0}")]
     Pem(&'static str),
-    /// Malformed DER.
+    /// Malformed DER, or an unreadable key.
     #[error("{0}")]
     Der(String),
-    #[error("expected an ECDSA P-256 or RSA key in PKCS #8")]
+    #[error("expected an ECDSA P-256 or RSA key")]
     Key,
     #[error("the key cannot sign")]
     Sign,
@@ -96,7 +96,7 @@ impl SigningCa {
                 x509_parser::extensions::ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
                 _ => None,
             });
-        let key = read_pem(key, "PRIVATE KEY")?;
+        let key = daemon::pem::to_pkcs8(&daemon::pem::key(key).map_err(Error::Der)?);
         let rng = SystemRandom::new();
         let key = match EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &key, &rng) {
             Ok(key) => CaPrivateKey::Ecdsa(key),

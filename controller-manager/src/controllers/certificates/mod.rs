@@ -406,6 +406,22 @@ mod tests {
     }
 
     #[test]
+    fn ca_key_may_be_in_kubeadms_formats() {
+        testing::require_programs(&["openssl"]);
+        let (_, certificate) = test_ca();
+        for (generate, is_supported) in [
+            ("genrsa -traditional 2048", true),
+            ("ecparam -name prime256v1 -genkey", true),
+            ("ecparam -name secp384r1 -genkey", false),
+        ] {
+            let mut openssl = std::process::Command::new("openssl");
+            let key = openssl.args(generate.split(' ')).output().unwrap().stdout;
+            let outcome = SigningCa::from_pem(certificate.as_bytes(), &key);
+            assert_eq!(outcome.is_ok(), is_supported, "{generate}");
+        }
+    }
+
+    #[test]
     fn approved_request_is_signed_by_ca() {
         let (signing, ca) = test_ca();
         let mut csr = request(
