@@ -6,7 +6,6 @@ use anyhow::{Context, Result, anyhow};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use migration::{ApiResource, Collection, EtcdEntry};
-use serde_json::Value;
 use types::meta;
 
 use crate::config::ServerSettings;
@@ -46,7 +45,7 @@ pub(super) fn run(
                 ("", name) => format!("{prefix}/{name}"),
                 (namespace, name) => format!("{prefix}/{namespace}/{name}"),
             };
-            let mut value = to_go_json(&object).into_bytes();
+            let mut value = api::codec::to_go_json(&object).into_bytes();
             if let Some(provider) = provider {
                 value = encrypt(provider, &key, &value).with_context(|| format!("cannot encrypt {key}"))?;
             }
@@ -58,18 +57,6 @@ pub(super) fn run(
         }
     }
     Ok(())
-}
-
-/// With Go's escapes. Controllers compare the bytes of a ControllerRevision, and would otherwise roll out its workload.
-fn to_go_json(object: &Value) -> String {
-    let mut text = String::new();
-    for character in object.to_string().chars() {
-        match character {
-            '&' | '<' | '>' | '\u{2028}' | '\u{2029}' => text += &format!("\\u{:04x}", u32::from(character)),
-            _ => text.push(character),
-        }
-    }
-    text
 }
 
 fn key_prefix(resource: &ApiResource) -> String {
@@ -104,12 +91,6 @@ fn encrypt(provider: &dyn KeyProvider, key: &str, value: &[u8]) -> Result<Vec<u8
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn json_is_written_as_go_does() {
-        let object = serde_json::json!({"b": "a && b >c", "a": null});
-        assert_eq!(to_go_json(&object), r#"{"a":null,"b":"a \u0026\u0026 b \u003ec"}"#);
-    }
 
     #[test]
     fn keys_have_upstreams_prefixes() {

@@ -451,6 +451,19 @@ fn number(value: f64) -> Option<Number> {
     }
 }
 
+/// JSON with Go's escapes. Upstream's controllers compare the bytes of a `ControllerRevision`, and would otherwise add
+/// a revision or roll out its workload.
+pub fn to_go_json(value: &Value) -> String {
+    let mut text = String::new();
+    for character in value.to_string().chars() {
+        match character {
+            '&' | '<' | '>' | '\u{2028}' | '\u{2029}' => text += &format!("\\u{:04x}", u32::from(character)),
+            _ => text.push(character),
+        }
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -25,7 +25,7 @@ mod yaml;
 
 pub use envelope::{set_resource_version, unwrap, wrap};
 pub use error::Error;
-pub use json::{parse_json, parse_json_checked, parse_json_strict};
+pub use json::{parse_json, parse_json_checked, parse_json_strict, to_go_json};
 pub use normal::normalize;
 pub use numbers::whole_numbers;
 pub use proto_read::{proto_to_json, proto_to_packed_value, proto_to_value};

@@ -194,6 +194,9 @@ impl ProtoWriter {
             (FieldType::RawJson, Value::String(text)) if self.is_at_field_set() && packed::is_packed(text) => {
                 scalar::put_text(out, tag, text);
             }
+            (FieldType::RawJson, value) if self.owner.short_name() == "ControllerRevision" => {
+                scalar::put_text(out, tag, &super::to_go_json(value));
+            }
             (FieldType::RawJson, value) => {
                 let starts = [tag, 1].map(|tag| wire::begin_nested(out, tag));
                 serde_json::to_writer(&mut *out, value).map_err(|error| Error::Json(error.to_string()))?;
@@ -335,6 +338,18 @@ fn base64_error_offset(text: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn controller_revision_has_gos_escapes() {
+        let message = crate::schema::for_kind("apps", "v1", "ControllerRevision").unwrap();
+        let revision = serde_json::json!({"data": {"b": "a && b >c", "a": null}});
+        let encoded = value_to_proto(message, &revision).unwrap();
+        assert!(String::from_utf8_lossy(&encoded).contains(r#"{"a":null,"b":"a \u0026\u0026 b \u003ec"}"#));
+        assert_eq!(
+            super::super::proto_to_value(message, &encoded).unwrap()["data"],
+            revision["data"]
+        );
+    }
 
     #[test]
     fn base64_error_offsets_match_go() {
