@@ -167,6 +167,8 @@ pub async fn before_back(api: &ApiClient, config: &ClusterConfig) -> Result<()> 
     let mut report = Report::default();
     let pods = api.list("/api/v1/pods", "").await?;
     restarts::check_static_pods(&pods, &mut report);
+    let leases = api.list("/apis/coordination.k8s.io/v1/leases", "").await?;
+    restarts::check_leaders(&leases, &pods, &mut report);
     let volumes = api.list("/api/v1/persistentvolumes", "").await?;
     drains::check(config, Direction::ToKubeadm, &pods, &volumes, &mut report);
     report.print();

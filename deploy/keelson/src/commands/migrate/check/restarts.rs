@@ -1,5 +1,7 @@
 //! Names the pods that a migration would restart or replace. No I/O.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use diagnosis::Json;
 use migration::{ImportIssue, ImportProblem};
@@ -9,6 +11,10 @@ use super::super::kubeadm::static_pod::CONTROL_PLANE_PODS;
 use super::super::objects::{Snapshot, qualified_name};
 use super::super::report::{Finding, Report};
 use crate::cluster::workloads::{controller, is_static};
+
+/// How long a switch may close the API of an ordinary cluster.
+const CLOSED_API_SECONDS: u64 = 30;
+const MAX_HOST_NAME: usize = 63;
 
 /// Whether it is one of kubeadm's own four, which Keelson replaces.
 pub fn is_control_plane_pod(pod: &Value) -> bool {
@@ -24,8 +30,38 @@ pub(super) fn check_static_pods(pods: &[Value], report: &mut Report) {
     }
 }
 
+/// Most leaders exit when they cannot renew their Lease for two thirds of its duration.
+pub(super) fn check_leaders(leases: &[Value], pods: &[Value], report: &mut Report) {
+    let mut pods_by_name: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
+    for pod in pods {
+        pods_by_name.entry(pod.name()).or_default().push(pod);
+    }
+    for lease in leases {
+        let seconds = lease["spec"]["leaseDurationSeconds"].as_u64().unwrap_or(u64::MAX) / 3 * 2;
+        if seconds > CLOSED_API_SECONDS {
+            continue;
+        }
+        // An identity is the pod's host name, usually with a suffix after `_` or `-`.
+        let holder = lease["spec"]["holderIdentity"].text();
+        let prefixes = holder.match_indices(['_', '-']).map(|(end, _)| &holder[..end]);
+        let names = prefixes.take_while(|name| name.len() <= MAX_HOST_NAME).chain([holder]);
+        for pod in names
+            .filter_map(|name| pods_by_name.get(name))
+            .last()
+            .into_iter()
+            .flatten()
+        {
+            let name = qualified_name(lease);
+            let reason =
+                format!("it holds the Lease {name}, so it may exit if the API is closed for {seconds} seconds");
+            report.restarts.insert(Finding::new(qualified_name(pod), reason));
+        }
+    }
+}
+
 pub(super) fn check(snapshot: &Snapshot, pods: &[Value], issues: &[ImportIssue], report: &mut Report) -> Result<()> {
     check_static_pods(pods, report);
+    check_leaders(&snapshot.objects("leases.coordination.k8s.io")?, pods, report);
     let revisions = snapshot.objects("controllerrevisions.apps")?;
     // A Deployment compares its template with its ReplicaSets', which get the same defaults. Revisions get none.
     for resource in ["statefulsets.apps", "daemonsets.apps"] {
@@ -72,6 +108,29 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn leaders_with_short_leases_may_restart() {
+        let pods = ["db", "db-operator-1"].map(|name| json!({"metadata": {"namespace": "a", "name": name}}));
+        for (holder, seconds, expected) in [
+            ("db-operator-1_0b4c-77", 15, "a/db-operator-1"),
+            ("db-operator-1-external", 45, "a/db-operator-1"),
+            ("db", 15, "a/db"),
+            ("db-operator-1_0b4c-77", 60, ""),
+            ("cp-1_0b4c-77", 15, ""),
+            ("", 15, ""),
+        ] {
+            let spec = json!({"holderIdentity": holder, "leaseDurationSeconds": seconds});
+            let mut report = Report::default();
+            check_leaders(
+                &[json!({"metadata": {"name": "lock"}, "spec": spec})],
+                &pods,
+                &mut report,
+            );
+            let subjects = Vec::from_iter(report.restarts.iter().map(|finding| finding.subject.as_str()));
+            assert_eq!(subjects.join(" "), expected, "{spec}");
+        }
+    }
 
     #[test]
     fn pods_are_replaced_only_if_no_revision_has_the_template() {
