@@ -128,7 +128,8 @@ impl Fleet {
         run(
             &machine,
             &format!(
-                "chmod 600 .ssh/*; mkdir /etc/systemd/system/keelson-backup.timer.d
+                "echo 'APT::Install-Recommends false;' >/etc/apt/apt.conf.d/offline
+                chmod 600 .ssh/*; mkdir /etc/systemd/system/keelson-backup.timer.d
                 printf '[Timer]\nOnCalendar=\nOnCalendar=*:0/{minutes}\nRandomizedDelaySec=30\nAccuracySec=1\n' \
                     >/etc/systemd/system/keelson-backup.timer.d/often.conf"
             ),
