@@ -111,7 +111,7 @@ FULL: dict[str, Part] = {
         MIGRATION,
         (
             *("debian-host", "old-kubectl", "manual-software"),
-            *("kubeadm-1.34", "kubeadm-1.37", "kubeadm-addons", "kubeadm-images"),
+            *("kubeadm-1.34", "kubeadm-1.37", "kubeadm-addons", "kubeadm-images", "kubeadm-operator"),
         ),
     ),
     "lifecycle": Part(
@@ -174,6 +174,7 @@ SKIPPABLE: dict[str, str] = {
     "kubeadm-1.37": MIGRATION,
     "kubeadm-addons": MIGRATION,
     "kubeadm-images": MIGRATION,
+    "kubeadm-operator": MIGRATION,
     "kubernetes": "binary(=differential)",
     "libfaketime": f"{CHAOS} | ({SYSTEMD})",
     "manual-software": any_of("binary(=systemd) & test(/^manual::(tasks|tutorial)::|^migration::/)", LIFECYCLE),

@@ -29,6 +29,7 @@ GO_CHECKSUMS = {
     "amd64": "h1:ZOmGe1OnfREDMIdb1Qi4G9JSuDPBLGExZMQ4nis1RXM=",
     "arm64": "h1:sYL/O6MqS68ML0kjsQ36WoYIpJqkw60TxizWUYUKQMc=",
 }
+HELM = "kubernetes-helm=4.2.0"
 GO_COMPILER_FLAGS = "all=-l -dwarf=false"
 UPSTREAM_COMMANDS = ("kube-apiserver", "kube-controller-manager", "kube-proxy", "kube-scheduler", "kubectl", "kubelet")
 E2E_IMAGE_COMMANDS = (
@@ -236,6 +237,26 @@ TOOLS: dict[str, Tool] = {
     "kubeadm-images": Tool(
         f'bash "$REPOSITORY/{IMAGES}/kubeadm.sh" ../debian-host/root ../kubeadm-addons/bin ../kubeadm-1.3[47]/bin',
         sources=f"{IMAGES}/*",
+    ),
+    "kubeadm-operator": Tool(
+        f"""
+        {conda(HELM).script}
+        source "$REPOSITORY/{IMAGES}/functions.sh"
+        export CGO_ENABLED=0 GOFLAGS='-buildvcs=false -trimpath'
+        pins=$REPOSITORY/integration-tests/ecosystem/client-0.26 module=github.com/cert-manager/cert-manager
+        for name in controller webhook cainjector; do
+            go build -C "$pins" -gcflags='{GO_COMPILER_FLAGS}' -ldflags='-s -w' -o "$PWD/layer/" $module/cmd/$name
+            write_image $name.tar quay.io/jetstack/cert-manager-$name:v0.1.0 '{{"User": "1000", "Entrypoint": ["/'$name'"]}}'
+        done
+        # The module has the parts from which a release assembles the chart.
+        parts=$(go list -C "$pins" -m -f '{{{{.Dir}}}}' $module)/deploy
+        cp -r --no-preserve=mode "$parts/charts/cert-manager" chart
+        cp "$parts"/crds/*.yaml chart/templates
+        mv chart/Chart.template.yaml chart/Chart.yaml
+        """,
+        sources="integration-tests/ecosystem/client-0.26/go.mod",
+        needs_micromamba=True,
+        needs_go=True,
     ),
     "kubernetes": kubernetes_programs(
         *(f"k8s.io/kubernetes/cmd/{name}" for name in UPSTREAM_COMMANDS),

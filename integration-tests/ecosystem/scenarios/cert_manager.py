@@ -150,4 +150,4 @@ def run(cluster: Cluster) -> None:
 BUILD = go_programs(
     "github.com/cert-manager/cert-manager", *(f"cmd/{name}" for name in PROGRAMS), pinned_in="client-0.26"
 )
-SCENARIO = Scenario(run, {TOOL.name: BUILD, "helm": tools.conda("kubernetes-helm=4.2.0"), **tools.named("pebble")})
+SCENARIO = Scenario(run, {TOOL.name: BUILD, "helm": tools.conda(tools.HELM), **tools.named("pebble")})

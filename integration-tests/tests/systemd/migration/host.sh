@@ -59,7 +59,7 @@ systemctl enable --quiet kubelet
 
 images=(/images/addons/*.tar "/images/v$version/kube-proxy.tar")
 [ "$role" = worker ] || images+=(/images/etcd.tar "/images/v$version/"kube-{apiserver,controller-manager,scheduler}.tar)
-[ "$role" != worker ] || images+=(/software/postgres.tar)
+[ "$role" != worker ] || images+=(/software/postgres.tar /operator/*.tar)
 for image in "${images[@]}"; do
     ctr --namespace k8s.io images import --snapshotter native --no-unpack "$image" >/dev/null
 done

@@ -22,6 +22,7 @@ done";
 /// One container ID per line, without those of kubeadm's control plane.
 const CONTAINERS: &str = r#"kubectl get pods --all-namespaces --selector 'tier!=control-plane,!job-name' --output \
     'jsonpath={range .items[*].status.containerStatuses[*]}{.containerID}{"\n"}{end}' | sort"#;
+const ISSUER: &str = "{apiVersion: cert-manager.io/v1, kind: Issuer, metadata: {name: own}, spec: {selfSigned: {}}}";
 
 pub struct KubeadmCluster {
     writer: Option<Child>,
@@ -33,11 +34,13 @@ pub struct KubeadmCluster {
 }
 
 impl KubeadmCluster {
-    pub fn install(version: &str, control_planes: usize) -> Self {
+    /// `operator_values` are options for the Helm chart of cert-manager.
+    pub fn install(version: &str, control_planes: usize, operator_values: &str) -> Self {
         let builds = MarkedBuilds::with_binaries(&["old"]);
         let directories = [
             (testing::tool(&format!("kubeadm-{version}")).join("bin"), "/kubernetes"),
             (testing::tool("kubeadm-images"), "/images"),
+            (testing::tool("kubeadm-operator"), "/operator"),
             (testing::tool("manual-software"), "/software"),
             (std::path::absolute("tests/systemd/migration").expect("a path"), "/test"),
         ];
@@ -75,11 +78,11 @@ impl KubeadmCluster {
             containers: String::new(),
             _builds: builds,
         };
-        cluster.start_workloads();
+        cluster.start_workloads(operator_values);
         cluster
     }
 
-    fn start_workloads(&mut self) {
+    fn start_workloads(&mut self, operator_values: &str) {
         self.worker().sh("mkdir /srv/database");
         let webhooks = rcgen::generate_simple_self_signed(["webhooks.default.svc".to_owned()]).expect("a certificate");
         self.workstation.write("tls.crt", webhooks.cert.pem().as_bytes());
@@ -102,7 +105,12 @@ impl KubeadmCluster {
         self.run(&format!(
             "sed 's|CA_BUNDLE|{bundle}|' /test/workloads.yaml | kubectl apply -f -"
         ));
+        self.run(&format!(
+            "/operator/env/bin/helm install cert-manager /operator/chart --namespace cert-manager --create-namespace \
+                --set startupapicheck.enabled=false {operator_values}"
+        ));
         self.wait_until_healthy();
+        self.wait_for(&format!("echo '{ISSUER}' | kubectl apply -f -"), "issuer");
         self.run("echo '{apiVersion: stable.example.com/v2, kind: Server, metadata: {name: a}, host: h, port: \"1\"}' | kubectl create -f -");
         self.containers = self.run(CONTAINERS);
         self.workstation.write("writer.sh", script(WRITER).as_bytes());
@@ -186,7 +194,7 @@ impl KubeadmCluster {
         assert_eq!(lost, [] as [&str; 0]);
     }
 
-    /// The controllers, the scheduler, the kubelet and both webhooks work.
+    /// The controllers, the scheduler, the kubelet, the webhooks and the operator work.
     pub fn assert_api_works(&self, name: &str) {
         let object =
             format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}, labels: {{mutate: 'true'}}}}}}");
@@ -202,6 +210,14 @@ impl KubeadmCluster {
             "kubectl create job {name} --image busybox:test -- wget -qO- http://web"
         ));
         self.wait_for(&format!("kubectl get job {name}"), "1/1");
+
+        let invalid = ISSUER.replace("selfSigned: {}", "").replace("own", "empty");
+        self.wait_for(&format!("! kubectl create -f - <<<'{invalid}'"), "denied the request");
+        self.run(&format!(
+            "echo '{{apiVersion: cert-manager.io/v1, kind: Certificate, metadata: {{name: {name}}},
+                spec: {{commonName: {name}, secretName: {name}, issuerRef: {{name: own}}}}}}' | kubectl create -f -"
+        ));
+        self.wait_for(&format!("kubectl get certificate {name}"), "True");
     }
 
     pub fn reboot(&mut self) {

@@ -35,7 +35,7 @@ fn assert_runs(cluster: &KubeadmCluster, is_keelson: bool) {
 
 #[test]
 fn kubeadm_1_34_is_migrated_by_the_manual() {
-    let mut cluster = KubeadmCluster::install("1.34", 1);
+    let mut cluster = KubeadmCluster::install("1.34", 1, "");
     let (_, commands) = examples(PAGE);
     let [check, derive, dry_run, pause, start, back, finish] = &commands[..] else {
         panic!("{commands:?}")
@@ -205,7 +205,9 @@ done 2>/dev/null"#;
 
 #[test]
 fn kubeadm_1_37_with_three_control_planes_survives_interruptions() {
-    let mut cluster = KubeadmCluster::install("1.37", 3);
+    // An interrupted switch keeps the API closed for longer than the operator's default of 40 seconds.
+    let long_lease = "--set global.leaderElection.leaseDuration=6m,global.leaderElection.renewDeadline=5m";
+    let mut cluster = KubeadmCluster::install("1.37", 3, long_lease);
     let uids = cluster.run(UIDS);
     cluster.run("keelson migrate check --ssh --write-config cluster.yaml");
 
@@ -231,7 +233,11 @@ fn kubeadm_1_37_with_three_control_planes_survives_interruptions() {
     cluster.assert_workloads_were_not_interrupted();
     assert_eq!(cluster.run(UIDS), uids);
 
+    eprintln!("--- a reboot with kubeadm, and one with Keelson");
     cluster.reboot();
+    cluster.run(START);
+    cluster.reboot();
+    assert_runs(&cluster, true);
     for number in 1..=3 {
         cluster.wait_for(
             &format!("kubectl --server https://10.0.0.{number}:6443 get job migrated"),
