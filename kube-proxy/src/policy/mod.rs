@@ -9,12 +9,14 @@
 //! a policy may select its pod.
 
 mod boot_rules;
+mod denials;
 mod plan;
 mod pod_info;
 mod ranges;
 mod render;
 mod run;
 
+pub use denials::{Denial, read_denials};
 pub use plan::{NodeTopology, plan_policies};
 pub use pod_info::PolicyPod;
 pub use render::{TABLE, create_if_absent, reload, remove, update};
@@ -33,6 +35,15 @@ use crate::rules::PortProtocol;
 pub enum PolicyDirection {
     Ingress,
     Egress,
+}
+
+impl PolicyDirection {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Ingress => "ingress",
+            Self::Egress => "egress",
+        }
+    }
 }
 
 /// The other side of a connection.
@@ -68,7 +79,7 @@ pub struct PolicySet {
     /// Local pods selected by a policy, each with its entry in `pod_chains`.
     pub isolated: BTreeMap<(PolicyDirection, IpAddr), String>,
     /// The entries in `chains` that apply to a pod. Traffic that none of them allows is dropped.
-    pub pod_chains: BTreeMap<String, BTreeSet<String>>,
+    pub pod_chains: BTreeMap<String, (PolicyDirection, BTreeSet<String>)>,
     /// The allow rules of each policy and direction.
     pub chains: BTreeMap<String, (PolicyDirection, Vec<AllowRule>)>,
     /// Addresses of selected pods.

@@ -100,9 +100,10 @@ pub fn plan_policies(
         set.named_ports.extend(output.named_ports);
     }
     for (key, chains) in chains_by_pod {
-        let name = hashed_name("pod", &chains);
+        let content = (key.0, chains);
+        let name = hashed_name("pod", &content);
         set.isolated.insert(key, name.clone());
-        set.pod_chains.insert(name, chains);
+        set.pod_chains.insert(name, content);
     }
     set
 }

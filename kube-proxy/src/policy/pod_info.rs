@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
-use api::core::v1::{Pod, PodSpec, PodStatus};
+use api::core::v1::{ObjectReference, Pod, PodSpec, PodStatus};
 use api::meta::ObjectMeta;
 use parking_lot::Mutex;
 
@@ -31,6 +31,21 @@ pub struct PolicyPod {
 impl PolicyPod {
     pub(super) fn namespace(&self) -> &str {
         self.metadata.namespace.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn reference(&self) -> ObjectReference {
+        ObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Pod".to_owned()),
+            namespace: self.metadata.namespace.clone(),
+            name: self.metadata.name.clone(),
+            uid: self.metadata.uid.clone(),
+            ..ObjectReference::default()
+        }
     }
 
     pub(super) fn named_port(&self, protocol: PortProtocol, name: &str) -> Option<u16> {

@@ -5,6 +5,7 @@ use std::fmt::{Display, Write};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use super::denials::{SAMPLE_INTERVAL, denied_set};
 use super::ranges::Discrete as _;
 use super::{AllowRule, PolicyDirection, PolicyPeers, PolicyPorts, PolicySet};
 use crate::rules::NftFamily;
@@ -48,6 +49,7 @@ fn render_tables(policies: &PolicySet, families: &[NftFamily], exempt: &[IpAddr]
             "add set {ip} {TABLE} {NETWORKS_SET} {{ type {address}; flags interval; }}"
         );
         _ = writeln!(text, "add set {ip} {TABLE} {KNOWN_PODS_SET} {{ type {address}; }}");
+        write_deny_chains(&mut text, ip, address);
         let mut chain = |name: &str, hook: &str, rules: &[String]| {
             _ = writeln!(
                 text,
@@ -89,6 +91,29 @@ fn render_tables(policies: &PolicySet, families: &[NftFamily], exempt: &[IpAddr]
     text + &update(&PolicySet::default(), policies, families)
 }
 
+/// The chains that drop what no policy allows. A full set fails only the rule that takes the sample, not the drop.
+fn write_deny_chains(text: &mut String, ip: &str, address: &str) {
+    let options = format!(
+        "flags dynamic,timeout; timeout {}s; size 4096;",
+        SAMPLE_INTERVAL.as_secs()
+    );
+    for (direction, field) in [(PolicyDirection::Ingress, "daddr"), (PolicyDirection::Egress, "saddr")] {
+        let name = direction.name();
+        let denied = denied_set(direction);
+        let pod = format!("{ip} {field}");
+        let connection = format!("{ip} saddr . {ip} daddr . meta l4proto . th dport");
+        _ = writeln!(
+            text,
+            "add set {ip} {TABLE} sampled-{name} {{ type {address}; {options} }}
+add set {ip} {TABLE} {denied} {{ type {address} . {address} . inet_proto . inet_service; {options} }}
+add chain {ip} {TABLE} deny-{name}
+add rule {ip} {TABLE} deny-{name} meta l4proto {{ tcp, udp, sctp }} {pod} != @sampled-{name} \
+    add @sampled-{name} {{ {pod} }} add @{denied} {{ {connection} }}
+add rule {ip} {TABLE} deny-{name} drop"
+        );
+    }
+}
+
 /// A script that deletes the tables, and succeeds if they do not exist.
 pub fn remove(families: &[NftFamily]) -> String {
     families.iter().fold(String::new(), |mut text, family| {
@@ -123,7 +148,7 @@ pub fn update(old: &PolicySet, new: &PolicySet, families: &[NftFamily]) -> Strin
                 _ = writeln!(text, "add rule {ip} {TABLE} {name} {rule} accept");
             }
         }
-        for (name, targets) in new
+        for (name, (direction, targets)) in new
             .pod_chains
             .iter()
             .filter(|(name, _)| !old.pod_chains.contains_key(*name))
@@ -132,7 +157,7 @@ pub fn update(old: &PolicySet, new: &PolicySet, families: &[NftFamily]) -> Strin
             for target in targets {
                 _ = writeln!(text, "add rule {ip} {TABLE} {name} jump {target}");
             }
-            _ = writeln!(text, "add rule {ip} {TABLE} {name} drop");
+            _ = writeln!(text, "add rule {ip} {TABLE} {name} goto deny-{}", direction.name());
         }
         write_isolated_diff(&mut text, "delete", family, &old.isolated, &new.isolated);
         write_isolated_diff(&mut text, "add", family, &new.isolated, &old.isolated);

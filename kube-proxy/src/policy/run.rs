@@ -53,7 +53,7 @@ pub async fn run(
     // Caching every pod on every node is expensive, so it starts only once a policy exists.
     let mut selected: Option<(Cache<PolicyPod>, Cache<Namespace>)> = None;
     let reach = Arc::new(Mutex::new(PeerScope::All));
-    let mut rejections = RejectionReporter::new(events);
+    let mut rejections = RejectionReporter::new(events.clone());
     let mut current: Option<PolicySet> = None;
     let mut loaded = LoadedTable::new(tables, TABLE, supported_families());
     let mut backoff = Backoff::new(INITIAL_BACKOFF, config.sync_period);
@@ -75,6 +75,9 @@ pub async fn run(
             if shutdown.run_until(synced).await.is_none() {
                 return;
             }
+            let denials = super::denials::report(pods.clone(), events.clone(), supported_families());
+            let shutdown = shutdown.clone();
+            tokio::spawn(async move { shutdown.run_until(denials).await });
             selected = Some((pods, namespaces));
         }
         // Only from here on, because the wait above lasts as long as an API outage.

@@ -83,6 +83,7 @@ fn allowed(spec: Value, direction: PolicyDirection) -> Option<Vec<String>> {
     };
     Some(
         set.pod_chains[chain]
+            .1
             .iter()
             .flat_map(|name| &set.chains[name].1)
             .map(|one| format!("{}: {}", peers(&one.peers), ports(&one.ports)))
@@ -288,7 +289,7 @@ fn policies_are_additive() {
         planned(&[from("client"), from("web")]),
     );
     assert_eq!(a, b, "in whatever order");
-    assert_eq!(a.pod_chains.values().next().unwrap().len(), 2);
+    assert_eq!(a.pod_chains.values().next().unwrap().1.len(), 2);
 }
 
 #[test]

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use api::core::v1::{Namespace, Pod};
 use api::networking::v1::NetworkPolicy;
-use kube_proxy::policy::{NodeTopology, PolicySet, create_if_absent, plan_policies, reload, update};
-use kube_proxy::rules::{NftFamily, run_nft};
+use kube_proxy::policy::{
+    Denial, NodeTopology, PolicyDirection, PolicySet, create_if_absent, plan_policies, read_denials, reload, update,
+};
+use kube_proxy::rules::{NftFamily, PortProtocol, run_nft};
 use serde_json::{Value, json};
 
 use crate::support::{NetnsHost, echoes};
@@ -86,6 +88,30 @@ fn pod(name: &str, ip: &str) -> Arc<Pod> {
 fn policy(name: &str, spec: Value) -> Arc<NetworkPolicy> {
     let policy = json!({"metadata": {"namespace": "default", "name": name}, "spec": spec});
     Arc::new(serde_json::from_value(policy).unwrap())
+}
+
+#[test]
+fn one_denied_connection_of_each_pod_and_direction_is_sampled() {
+    let mut net = PolicyTestNetwork::new();
+    let spec = json!({"podSelector": {"matchLabels": {"app": "b"}}, "policyTypes": ["Ingress", "Egress"]});
+    net.apply(&[policy("deny", spec)]);
+    let samples = || net.node.run(|| read_denials(&NftFamily::ALL).unwrap());
+    assert_eq!(samples(), []);
+    assert!(net.pods[0].ask("10.244.1.3:8080").is_err());
+    assert!(net.client.ask("10.244.1.3:9090").is_err());
+    assert!(net.pods[1].ask("192.0.2.1:6443").is_err());
+    let denial = |direction, client: &str, server: &str, port| Denial {
+        direction,
+        client: client.parse().unwrap(),
+        server: server.parse().unwrap(),
+        protocol: PortProtocol::Tcp,
+        port,
+    };
+    let expected = [
+        denial(PolicyDirection::Ingress, "10.244.1.2", "10.244.1.3", 8080),
+        denial(PolicyDirection::Egress, "10.244.1.3", "192.0.2.1", 6443),
+    ];
+    assert_eq!(samples(), expected);
 }
 
 #[test]

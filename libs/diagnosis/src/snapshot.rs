@@ -113,6 +113,7 @@ struct Identity {
     namespace: String,
 }
 
+type EventsByObject = HashMap<(String, String), Vec<Warning>>;
 type Objects = HashMap<&'static str, BTreeMap<String, BTreeMap<String, Value>>>;
 
 pub(crate) struct Snapshot {
@@ -128,7 +129,9 @@ pub(crate) struct Snapshot {
     pub heartbeats: Option<Heartbeats>,
     pub budgets: Budgets,
     /// By their namespace and the UID of their object. Any tenant can write an event that names another's UID.
-    warnings: HashMap<(String, String), Vec<Warning>>,
+    warnings: EventsByObject,
+    /// The connections of pods that a NetworkPolicy has denied.
+    denials: EventsByObject,
 }
 
 impl Snapshot {
@@ -162,6 +165,7 @@ impl Snapshot {
             heartbeats: None,
             budgets: Budgets::default(),
             warnings: HashMap::new(),
+            denials: HashMap::new(),
         }
     }
 
@@ -189,34 +193,11 @@ impl Snapshot {
             .scan(Collection::namespaced("v1", "Pod", "pods"), &mut keep)
             .await;
 
-        let mut warnings: HashMap<_, Vec<Warning>> = HashMap::new();
-        let mut keep = |text: &str| {
-            let mut event: Warning = serde_json::from_str(text)?;
-            let times = [
-                &event.series["lastObservedTime"],
-                &event.last_timestamp,
-                &event.event_time,
-            ];
-            event.age = times
-                .iter()
-                .find(|time| time.is_string())
-                .map_or(i64::MAX, |time| time.age(now));
-            let max_age = if event.is_from_data_plane() {
-                MAX_REJECTION_AGE_SECONDS
-            } else {
-                MAX_EVENT_AGE_SECONDS
-            };
-            if event.age < max_age {
-                event.message = shortened(&event.message);
-                warnings
-                    .entry((event.metadata.namespace.clone(), event.involved_object.uid.clone()))
-                    .or_default()
-                    .push(event);
-            }
-            Ok(())
+        let warnings = read_events(reader, "fieldSelector=type%3DWarning", now).await;
+        let denials = match warnings {
+            Some(_) => read_events(reader, "fieldSelector=reason%3DConnectionDenied", now).await,
+            None => None,
         };
-        let events = Collection::namespaced("v1", "Event", "events").filtered("fieldSelector=type%3DWarning");
-        reader.scan(events, &mut keep).await;
         let all_objects = objects.values().flat_map(BTreeMap::values).flat_map(BTreeMap::values);
         Self {
             budgets: assign_budgets(all_objects, &mut pods),
@@ -226,7 +207,8 @@ impl Snapshot {
             pods,
             has_all_pods,
             heartbeats,
-            warnings,
+            warnings: warnings.unwrap_or_default(),
+            denials: denials.unwrap_or_default(),
         }
     }
 
@@ -304,11 +286,25 @@ impl Snapshot {
 
     /// The newest warning about an object among those that are wanted.
     pub fn warning(&self, object: &Value, is_wanted: impl Fn(&Warning) -> bool) -> Option<&Warning> {
+        self.newest(&self.warnings, object, is_wanted)
+    }
+
+    /// kube-proxy's newest event about a connection that the pod could not open.
+    pub fn denial(&self, pod: &Value) -> Option<&Warning> {
+        self.newest(&self.denials, pod, |event| event.reason == "ConnectionDenied")
+    }
+
+    fn newest<'a>(
+        &self,
+        events: &'a EventsByObject,
+        object: &Value,
+        is_wanted: impl Fn(&Warning) -> bool,
+    ) -> Option<&'a Warning> {
         let key = (
             object.namespace().to_owned(),
             object["metadata"]["uid"].text().to_owned(),
         );
-        let events = self.warnings.get(&key)?.iter();
+        let events = events.get(&key)?.iter();
 
         events
             .take_while(|_| self.visit(object))
@@ -323,6 +319,38 @@ impl Snapshot {
     pub fn age(&self, object: &Value) -> i64 {
         object["metadata"]["creationTimestamp"].age(self.now)
     }
+}
+
+/// The recent events, or `None` if they cannot be read.
+async fn read_events(reader: &Reader<'_>, filter: &'static str, now: Timestamp) -> Option<EventsByObject> {
+    let mut found = EventsByObject::new();
+    let mut keep = |text: &str| {
+        let mut event: Warning = serde_json::from_str(text)?;
+        let times = [
+            &event.series["lastObservedTime"],
+            &event.last_timestamp,
+            &event.event_time,
+        ];
+        event.age = times
+            .iter()
+            .find(|time| time.is_string())
+            .map_or(i64::MAX, |time| time.age(now));
+        let max_age = if event.is_from_data_plane() {
+            MAX_REJECTION_AGE_SECONDS
+        } else {
+            MAX_EVENT_AGE_SECONDS
+        };
+        if event.age < max_age {
+            event.message = shortened(&event.message);
+            found
+                .entry((event.metadata.namespace.clone(), event.involved_object.uid.clone()))
+                .or_default()
+                .push(event);
+        }
+        Ok(())
+    };
+    let events = Collection::namespaced("v1", "Event", "events").filtered(filter);
+    reader.scan(events, &mut keep).await.then_some(found)
 }
 
 async fn read_objects(reader: &Reader<'_>, collections: Vec<Collection<'static>>) -> Objects {

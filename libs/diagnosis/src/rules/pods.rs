@@ -77,15 +77,22 @@ pub(super) fn check(snapshot: &Snapshot, serving: &HashSet<ObjectRef>, findings:
             if workload.kind == "Pod" && problem.object == workload {
                 problem = problem.about(&pod.full);
             }
-            findings.add(with_egress_policy(snapshot, pod, problem).affecting(victims));
+            findings.add(with_network_policy(snapshot, pod, problem).affecting(victims));
         }
     }
 }
 
-fn with_egress_policy(snapshot: &Snapshot, pod: &Pod, problem: Problem) -> Problem {
+fn with_network_policy(snapshot: &Snapshot, pod: &Pod, problem: Problem) -> Problem {
     if !APPLICATION_FAILURES.contains(&problem.reason) {
         return problem;
     }
+    let problem = match snapshot.denial(&pod.full) {
+        Some(denial) => {
+            let detail = format!("{} {}.", problem.detail, denial.message);
+            problem.detail(detail.trim_start())
+        }
+        None => problem,
+    };
     let Some(policy) = egress_policy(snapshot, pod) else {
         return problem;
     };
