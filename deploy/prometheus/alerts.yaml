@@ -143,11 +143,16 @@ groups:
         annotations:
           summary: '{{ $labels.job }} on {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its file descriptors.'
 
-      # Older kubelets have only the second metric.
+      # Older kubelets have only the second metric. A short certificate is renewed at half of its lifetime.
       - alert: KeelsonCertificateEnds
         expr: >-
-          keelson_certificate_expiration_timestamp_seconds - time() < 14 * 86400
-          or on (job, instance) kubelet_certificate_manager_client_ttl_seconds < 14 * 86400
+          (
+            keelson_certificate_expiration_timestamp_seconds - time() < 14 * 86400
+            unless keelson_certificate_expiration_timestamp_seconds - time() > keelson_certificate_lifetime_seconds / 6
+          ) or (
+            kubelet_certificate_manager_client_ttl_seconds < 14 * 86400
+            unless on (job, instance) keelson_certificate_expiration_timestamp_seconds
+          )
         for: 1h
         labels:
           severity: warning

@@ -31,6 +31,9 @@ tests:
       - {series: 'keelson_task_stalled_seconds{instance="stalled"}', values: 0+60x70}
       - {series: 'keelson_certificate_expiration_timestamp_seconds{instance="expiring", usage="client"}', values: 86400+0x70}
       - {series: 'kubelet_certificate_manager_client_ttl_seconds{instance="expiring"}', values: 86400-60x70}
+      - {series: 'keelson_certificate_expiration_timestamp_seconds{instance="short-lived"}', values: 86400+0x70}
+      - {series: 'keelson_certificate_lifetime_seconds{instance="short-lived"}', values: 172800+0x70}
+      - {series: 'kubelet_certificate_manager_client_ttl_seconds{instance="short-lived"}', values: 86400-60x70}
       - {series: 'kubelet_certificate_manager_client_ttl_seconds{instance="older-kubelet"}', values: 86400-60x70}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})

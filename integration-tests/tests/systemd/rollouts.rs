@@ -29,7 +29,7 @@ fn harmful_changes_stop_at_the_first_node_and_others_can_be_undone() {
     write("kubelet: {evictionHard: {memory.available: '99.9%'}}");
     interrupt_while_watching(one, APPLY);
     wait_for(one, "kubectl describe node one", "KubeletHasInsufficientMemory");
-    assert!(run(one, "keelson status || true").contains("unfinished: a configuration change"));
+    assert_fails(one, "keelson status", "a configuration change was interrupted");
     assert_fails(one, APPLY, "one now has MemoryPressure");
     assert_eq!(invocations(two), before);
     run(one, "! grep 99.9% /etc/kubernetes/kubelet.yaml");

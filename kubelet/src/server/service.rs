@@ -135,10 +135,11 @@ impl NodeService {
     /// Computed at scrape time, since the TTLs change without any event.
     fn update_certificate_metrics(&self) {
         let now = jiff::Timestamp::now().as_second();
-        let left = |end: Option<i64>| end.map_or(f64::INFINITY, |end| (end - now) as f64);
+        let left =
+            |validity: Option<std::ops::Range<i64>>| validity.map_or(f64::INFINITY, |valid| (valid.end - now) as f64);
         let metrics = &self.metrics;
-        metrics.client_certificate.set(left(self.own_certificate.valid_until()));
-        metrics.server_certificate.set(left(self.admin.tls.valid_until()));
+        metrics.client_certificate.set(left(self.own_certificate.validity()));
+        metrics.server_certificate.set(left(self.admin.tls.validity()));
     }
 
     async fn summary(&self, detail: StatsDetail) -> Result<serde_json::Value, Status> {

@@ -12,6 +12,7 @@ mod subject;
 pub mod system;
 mod x509_v1;
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -77,10 +78,10 @@ impl CertificateIdentity {
     }
 }
 
-/// A certificate's expiry, as a Unix timestamp.
-pub fn expiry_timestamp(pair: &CertifiedKey) -> Option<i64> {
+/// When a certificate is valid, as Unix timestamps.
+fn validity(pair: &CertifiedKey) -> Option<Range<i64>> {
     let (_, parsed) = x509_parser::parse_x509_certificate(pair.cert.first()?).ok()?;
-    Some(parsed.validity().not_after.timestamp())
+    Some(parsed.validity().not_before.timestamp()..parsed.validity().not_after.timestamp())
 }
 
 fn provider() -> Arc<CryptoProvider> {
@@ -246,9 +247,9 @@ impl ServerTls {
         Ok(Arc::new(config))
     }
 
-    /// The serving certificate's expiry, as a Unix timestamp.
-    pub fn valid_until(&self) -> Option<i64> {
-        expiry_timestamp(&self.pair.load())
+    /// The serving certificate's validity, as Unix timestamps.
+    pub fn validity(&self) -> Option<Range<i64>> {
+        validity(&self.pair.load())
     }
 
     /// Verifies the chain that a client presented in the handshake, at the current time.
@@ -401,9 +402,9 @@ impl ClientTls {
         ));
     }
 
-    /// The client certificate's expiry, as a Unix timestamp.
-    pub fn valid_until(&self) -> Option<i64> {
-        expiry_timestamp(&self.pair.load())
+    /// The client certificate's validity, as Unix timestamps.
+    pub fn validity(&self) -> Option<Range<i64>> {
+        validity(&self.pair.load())
     }
 
     /// A configuration that picks up reloads and offers these ALPN protocols.

@@ -126,21 +126,6 @@ pub(crate) async fn check(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp
     if !reader.namespace.is_empty() {
         return;
     }
-    match reader
-        .object("/api/v1/namespaces/kube-system/configmaps/kube-root-ca.crt")
-        .await
-    {
-        Ok(map) => {
-            let seconds = remaining(map["data"]["ca.crt"].text().as_bytes(), now).min();
-            findings
-                .components
-                .extend(seconds.map(|seconds| validity("cluster CA", seconds, CA_NOTICE, now)));
-            if let Some(problem) = expiring(&map, "a cluster CA", seconds, CA_NOTICE) {
-                findings.add(problem.remedy("Run `keelson pki rotate-ca`."));
-            }
-        }
-        Err(error) => reader.failed("the cluster CA", &error),
-    }
     for collection in WEBHOOKS {
         for configuration in reader.list(collection).await.unwrap_or_default() {
             let bundles = configuration["webhooks"]
@@ -157,6 +142,25 @@ pub(crate) async fn check(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp
             }
         }
     }
+    check_cluster(reader, scope, now, findings).await;
+}
+
+pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, findings: &mut Findings) {
+    match reader
+        .object("/api/v1/namespaces/kube-system/configmaps/kube-root-ca.crt")
+        .await
+    {
+        Ok(map) => {
+            let seconds = remaining(map["data"]["ca.crt"].text().as_bytes(), now).min();
+            findings
+                .components
+                .extend(seconds.map(|seconds| validity("cluster CA", seconds, CA_NOTICE, now)));
+            if let Some(problem) = expiring(&map, "a cluster CA", seconds, CA_NOTICE) {
+                findings.add(problem.remedy("Run `keelson pki rotate-ca`."));
+            }
+        }
+        Err(error) => reader.failed("the cluster CA", &error),
+    }
     let mut requests = Vec::new();
     for node in reader.list(NODES).await.unwrap_or_default() {
         if node.condition("Ready")["status"] == "True" && scope.contains(&ObjectRef::of(&node)) {
@@ -164,11 +168,11 @@ pub(crate) async fn check(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp
         }
     }
     let results: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
-    for (node, seconds) in results.into_iter().flatten() {
+    for (node, seconds, notice) in results.into_iter().flatten() {
         findings
             .components
-            .push(validity("certificates", seconds, NOTICE, now).of(&node));
-        if let Some(problem) = expiring(&node, "a certificate", Some(seconds), NOTICE) {
+            .push(validity("certificates", seconds, notice, now).of(&node));
+        if let Some(problem) = expiring(&node, "a certificate", Some(seconds), notice) {
             findings.add(problem.remedy(
                 "Run `keelson pki renew` on the node. `systemctl status keelson-renew` shows why renewal failed.",
             ));
@@ -176,8 +180,9 @@ pub(crate) async fn check(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp
     }
 }
 
-/// The node, and the seconds that its certificates have left. Its other certificates are renewed together with its kubelet's.
-async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<(Value, i64)> {
+/// The node, the seconds that its certificates have left, and the number below which their renewal is late. Its other
+/// certificates are renewed together with its kubelet's.
+async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<(Value, i64, i64)> {
     let metrics = reader
         .proxied(&format!("/api/v1/nodes/{}/proxy/metrics", node.name()), 5)
         .await;
@@ -192,7 +197,14 @@ async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<(Value, i64)> {
             .ok()
     });
     let seconds = seconds.map(|seconds| seconds as i64).min()?;
-    Some((node, seconds))
+    let lifetimes = metrics.lines().filter_map(|line| {
+        let (_, value) = line
+            .strip_prefix("keelson_certificate_lifetime_seconds{")?
+            .split_once("} ")?;
+        value.parse::<i64>().ok()
+    });
+    let notice = lifetimes.min().map_or(NOTICE, |lifetime| NOTICE.min(lifetime / 6));
+    Some((node, seconds, notice))
 }
 
 async fn secrets(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, findings: &mut Findings) {

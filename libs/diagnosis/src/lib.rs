@@ -52,6 +52,8 @@ pub enum Check {
     /// The daemons of the control plane, the datastore and backups.
     ControlPlane,
     Certificates,
+    /// The part of `Certificates` that no tenant can change: the cluster's CA and the nodes.
+    ClusterCertificates,
 }
 
 impl Check {
@@ -165,6 +167,8 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
     }
     if scope.checks.contains(&Check::Certificates) {
         certificates::check(&reader, scope, now, &mut findings).await;
+    } else if scope.checks.contains(&Check::ClusterCertificates) {
+        certificates::check_cluster(&reader, scope, now, &mut findings).await;
     }
     Report {
         volumes,

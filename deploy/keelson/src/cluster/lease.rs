@@ -125,6 +125,13 @@ async fn read(api: &ApiClient) -> Result<Value> {
     api.get_optional(&format!("{LEASES}/{NAME}")).await
 }
 
+/// Whether a command is renewing the Lease. That takes a few seconds to tell.
+pub async fn is_in_use(api: &ApiClient) -> Result<bool> {
+    let earlier = read(api).await?;
+    tokio::time::sleep(3 * RENEW_INTERVAL).await;
+    Ok(read(api).await?["spec"] != earlier["spec"])
+}
+
 /// Fails with 409 if the Lease has changed since `previous`.
 async fn write(api: &ApiClient, previous: &Value, mut lease: Value) -> Result<()> {
     if previous.is_null() {

@@ -13,6 +13,7 @@ use super::backup::record;
 use super::member::{self, MembershipClient};
 use super::why::problems;
 use crate::cluster::config_store::StoredConfig;
+use crate::cluster::lease;
 use crate::cluster::nodes::{self, ClusterNode};
 use crate::cluster::reboot_mark::{RebootMark, RebootRun};
 use crate::node::bundle::NodeDescription;
@@ -216,8 +217,7 @@ async fn report_cluster(node_list: &mut NodeList, machine: &NodeDescription) -> 
             }
             report_dra_authorization(node_list).await;
             // An unreachable API is reported above.
-            let _ = report_unfinished_work(node_list).await;
-            problems
+            problems + report_unfinished_work(node_list).await.unwrap_or(0)
         }
         Err(error) => {
             output::line(format_args!("  unknown: {error:#}"));
@@ -251,8 +251,8 @@ async fn report_separate_clusters(nodes: &NodeList, members: &[member::MemberSta
     problems
 }
 
-/// These are warnings, because the command may still be running.
-async fn report_unfinished_work(nodes: &NodeList) -> Result<()> {
+/// Only an abandoned configuration change is a problem. A reboot's command may be waiting for its own host.
+async fn report_unfinished_work(nodes: &NodeList) -> Result<usize> {
     let api = nodes.api()?;
     let warn = |text: String| {
         output::line(format_args!("\nunfinished: {text}"));
@@ -278,13 +278,22 @@ async fn report_unfinished_work(nodes: &NodeList) -> Result<()> {
             }
         }
     }
-    if StoredConfig::read(&api)
-        .await?
-        .is_some_and(|stored| stored.next.is_some())
-    {
-        warn("a configuration change; unless it is running, apply it again or run `keelson config rollback`".into());
+    let is_changing = async || {
+        anyhow::Ok(
+            StoredConfig::read(&api)
+                .await?
+                .is_some_and(|stored| stored.next.is_some()),
+        )
+    };
+    if !is_changing().await? {
+        return Ok(0);
     }
-    Ok(())
+    if lease::is_in_use(&api).await? || !is_changing().await? {
+        warn("a configuration change, which is running".into());
+        return Ok(0);
+    }
+    warn("a configuration change was interrupted; apply it again or run `keelson config rollback`".into());
+    Ok(1)
 }
 
 /// Reminds the administrator of an upgraded cluster of a check that new clusters enforce.
@@ -350,11 +359,11 @@ fn clock_skew_warning(lease: &Value, now: Timestamp) -> Option<String> {
     })
 }
 
-/// Reports the daemons of all nodes and the datastore's usage. Workloads are not checked, so no tenant can fail it.
+/// Reports the daemons and certificates of all nodes and the datastore's usage. Workloads are not checked, so no tenant can fail it.
 async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize {
     let scope = Scope {
         namespace: "",
-        checks: &[Check::Nodes, Check::ControlPlane],
+        checks: &[Check::Nodes, Check::ControlPlane, Check::ClusterCertificates],
         object: None,
     };
     let diagnose = async || problems::diagnose(&nodes.api()?, &scope).await;

@@ -17,6 +17,7 @@ struct StatusGauges {
     plan_failing: GaugeVec,
     stalled: GaugeVec,
     expiry: GaugeVec,
+    lifetime: GaugeVec,
 }
 
 fn gauge(name: &str, help: &str, labels: &[&str]) -> prometheus::Result<GaugeVec> {
@@ -56,10 +57,15 @@ impl StatusGauges {
                 "Unix time at which the client or serving certificate that the daemon has loaded expires.",
                 &["usage"],
             )?,
+            lifetime: gauge(
+                "keelson_certificate_lifetime_seconds",
+                "The whole validity period of the client or serving certificate that the daemon has loaded.",
+                &["usage"],
+            )?,
         })
     }
 
-    fn all(&self) -> [&GaugeVec; 6] {
+    fn all(&self) -> [&GaugeVec; 7] {
         [
             &self.call_age,
             &self.informer_age,
@@ -67,6 +73,7 @@ impl StatusGauges {
             &self.plan_failing,
             &self.stalled,
             &self.expiry,
+            &self.lifetime,
         ]
     }
 
@@ -86,8 +93,12 @@ impl StatusGauges {
         }
         let stalled = snapshot.stall.map_or(0.0, |stall| stall.duration.as_secs_f64());
         self.stalled.with_label_values(NO_LABELS).set(stalled);
-        for (usage, expiry) in &snapshot.certificates {
-            self.expiry.with_label_values(&[usage]).set(expiry.as_second() as f64);
+        for (usage, validity) in &snapshot.certificates {
+            self.expiry
+                .with_label_values(&[usage])
+                .set(validity.end.as_second() as f64);
+            let lifetime = validity.end.duration_since(validity.start);
+            self.lifetime.with_label_values(&[usage]).set(lifetime.as_secs_f64());
         }
     }
 }

@@ -51,13 +51,15 @@ impl DaemonStatus {
     }
 
     pub(super) fn snapshot(&self) -> Snapshot {
-        let expiries = [
-            ("client", self.client_tls.valid_until()),
-            ("serving", self.serving_tls.as_ref().and_then(|tls| tls.valid_until())),
+        let validities = [
+            ("client", self.client_tls.validity()),
+            ("serving", self.serving_tls.as_ref().and_then(|tls| tls.validity())),
         ];
-        let certificates = expiries
-            .into_iter()
-            .filter_map(|(usage, expiry)| Some((usage, Timestamp::from_second(expiry?).ok()?)));
+        let certificates = validities.into_iter().filter_map(|(usage, validity)| {
+            let validity = validity?;
+            let start = Timestamp::from_second(validity.start).ok()?;
+            Some((usage, start..Timestamp::from_second(validity.end).ok()?))
+        });
         let api = self.api.as_deref();
         Snapshot {
             now: Timestamp::now(),

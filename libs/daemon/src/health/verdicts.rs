@@ -1,6 +1,7 @@
 //! Decides whether a daemon does its job, from a snapshot of its state.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -28,8 +29,8 @@ pub(super) struct Snapshot {
     pub informer_ages: BTreeMap<String, Duration>,
     pub plans: Vec<PlanStatus>,
     pub stall: Option<Stall>,
-    /// The usage and expiry of each certificate.
-    pub certificates: Vec<(&'static str, Timestamp)>,
+    /// The usage and validity of each certificate.
+    pub certificates: Vec<(&'static str, Range<Timestamp>)>,
 }
 
 impl Snapshot {
@@ -73,7 +74,7 @@ impl Snapshot {
 
     pub(super) fn certificates(&self) -> Verdict {
         let mut valid = Vec::new();
-        for (usage, expiry) in &self.certificates {
+        for (usage, Range { end: expiry, .. }) in &self.certificates {
             if *expiry < self.now {
                 return Err(format!("the {usage} certificate expired at {expiry}"));
             }
@@ -123,7 +124,7 @@ mod tests {
                 failure: None,
             }],
             stall: None,
-            certificates: vec![("client", Timestamp::from_second(1001).unwrap())],
+            certificates: vec![("client", Timestamp::UNIX_EPOCH..Timestamp::from_second(1001).unwrap())],
         }
     }
 

@@ -641,6 +641,47 @@ async fn pod_whose_volume_is_on_a_cordoned_node_offers_to_uncordon_it() {
 }
 
 #[tokio::test]
+async fn failing_application_is_told_of_its_denied_connection() {
+    for (age, expected) in [(60, true), (3600, false)] {
+        let pod = crashing(1);
+        let event = json!({
+            "metadata": {"namespace": "shop"},
+            "involvedObject": {"uid": pod["metadata"]["uid"]},
+            "reason": "ConnectionDenied",
+            "message": "Cannot connect to pod db",
+            "lastTimestamp": ago(age),
+        });
+        let report = report(Check::Resources, "", json!({"pods": [pod], "events": [event]})).await;
+        assert_eq!(
+            report.problems[0].detail.ends_with("Cannot connect to pod db."),
+            expected
+        );
+    }
+}
+
+#[tokio::test]
+async fn node_certificate_is_reported_when_its_renewal_is_late() {
+    for (left, lifetime, expected) in [
+        (13 * 86_400, None, "CertificateExpiry"),
+        (13 * 86_400, Some(365 * 86_400), "CertificateExpiry"),
+        (15 * 86_400, Some(365 * 86_400), ""),
+        (1700, Some(3600), ""),
+        (500, Some(3600), "CertificateExpiry"),
+    ] {
+        let mut metrics = format!("kubelet_certificate_manager_client_ttl_seconds {left}\n");
+        if let Some(seconds) = lifetime {
+            metrics += &format!("keelson_certificate_lifetime_seconds{{usage=\"client\"}} {seconds}\n");
+        }
+        let cluster = json!({"nodes": [node("True")], "metrics": metrics});
+        assert_eq!(
+            outcome(Check::ClusterCertificates, cluster).await,
+            expected,
+            "{metrics}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn failing_application_is_told_of_its_egress_policy() {
     for (kind, expected) in [("Egress", true), ("Ingress", false)] {
         let policy = object(json!({"policyTypes": [kind]}), json!({}));
