@@ -140,7 +140,7 @@ fn events_for<'a>(denial: &Denial, pods: &PodsByAddress<'a>) -> Vec<(&'a PolicyP
 
 /// Never returns. The events are of type Normal, because denying traffic is what a policy is for.
 pub(super) async fn report(pods: Cache<PolicyPod>, events: EventRecorder, families: Vec<NftFamily>) {
-    let mut failure_log = FailureLog::new(
+    let failure_log = FailureLog::new(
         "read the connections that network policies have denied",
         "see whether kube-proxy can apply network policies",
     );
