@@ -1,7 +1,7 @@
 //! Reports connections that a policy has denied, as events on their pods.
 //!
-//! The kernel samples one denied packet per pod, direction and [`SAMPLE_INTERVAL`], so that neither a port scan nor a
-//! busy pod can hide the denials of other pods.
+//! The kernel samples one denied packet per pod, direction and [`SAMPLE_INTERVAL`], so that a port scan or a busy
+//! pod cannot fill the sets. Several clients of one pod compete for its ingress sample.
 
 use std::collections::HashMap;
 use std::io;
@@ -24,6 +24,8 @@ use crate::rules::{NftFamily, PortProtocol};
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 const REPEAT_INTERVAL: Duration = Duration::from_mins(10);
+/// Limits the events that a scan of many pods can cause.
+const MAX_REPORTS_PER_POLL: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Denial {
@@ -157,6 +159,7 @@ pub(super) async fn report(pods: Cache<PolicyPod>, events: EventRecorder, famili
         failure_log.succeeded();
         reported.retain(|_, time| time.elapsed() < REPEAT_INTERVAL);
         denials.retain(|denial| !reported.contains_key(denial));
+        denials.truncate(MAX_REPORTS_PER_POLL);
         if denials.is_empty() {
             continue;
         }

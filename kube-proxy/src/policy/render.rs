@@ -229,10 +229,7 @@ type IsolatedPods = BTreeMap<(PolicyDirection, IpAddr), String>;
 
 /// Writes the entries of `these` that are missing or different in `others`.
 fn write_isolated_diff(text: &mut String, verb: &str, family: NftFamily, these: &IsolatedPods, others: &IsolatedPods) {
-    for (map, wanted) in [
-        ("ingress", PolicyDirection::Ingress),
-        ("egress", PolicyDirection::Egress),
-    ] {
+    for wanted in [PolicyDirection::Ingress, PolicyDirection::Egress] {
         let differing = these
             .iter()
             .filter(|(key, chain)| key.0 == wanted && others.get(*key) != Some(*chain));
@@ -240,7 +237,7 @@ fn write_isolated_diff(text: &mut String, verb: &str, family: NftFamily, these: 
             "add" => (*ip, format!("{ip} : jump {chain}")),
             _ => (*ip, ip.to_string()),
         });
-        write_elements(text, verb, family, map, written);
+        write_elements(text, verb, family, wanted.name(), written);
     }
 }
 

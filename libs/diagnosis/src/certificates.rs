@@ -168,7 +168,7 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
         }
     }
     let results: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
-    for (node, seconds, notice) in results.into_iter().flatten() {
+    for KubeletCertificates { node, seconds, notice } in results.into_iter().flatten() {
         findings
             .components
             .push(validity("certificates", seconds, notice, now).of(&node));
@@ -180,9 +180,15 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
     }
 }
 
-/// The node, the seconds that its certificates have left, and the number below which their renewal is late. Its other
-/// certificates are renewed together with its kubelet's.
-async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<(Value, i64, i64)> {
+/// A node's other certificates are renewed together with its kubelet's.
+struct KubeletCertificates {
+    node: Value,
+    seconds: i64,
+    /// With fewer seconds left, the renewal is late.
+    notice: i64,
+}
+
+async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<KubeletCertificates> {
     let metrics = reader
         .proxied(&format!("/api/v1/nodes/{}/proxy/metrics", node.name()), 5)
         .await;
@@ -204,7 +210,7 @@ async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<(Value, i64, i64)> 
         value.parse::<i64>().ok()
     });
     let notice = lifetimes.min().map_or(NOTICE, |lifetime| NOTICE.min(lifetime / 6));
-    Some((node, seconds, notice))
+    Some(KubeletCertificates { node, seconds, notice })
 }
 
 async fn secrets(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, findings: &mut Findings) {

@@ -78,6 +78,8 @@ const WHOLE_CLUSTER: &[Collection<'_>] = &[
 const MAX_EVENT_AGE_SECONDS: i64 = 20 * 60;
 /// The gateway and kube-proxy repeat a rejection every 30 minutes.
 const MAX_REJECTION_AGE_SECONDS: i64 = 35 * 60;
+/// kube-proxy repeats a denial every 10 minutes.
+const MAX_DENIAL_AGE_SECONDS: i64 = 12 * 60;
 
 pub(crate) fn has_kind(kind: &str) -> bool {
     let mut collections = FOR_NODES.iter().chain(ALWAYS).chain(WHOLE_CLUSTER);
@@ -194,9 +196,11 @@ impl Snapshot {
             .await;
 
         let warnings = read_events(reader, "fieldSelector=type%3DWarning", now).await;
-        let denials = match warnings {
-            Some(_) => read_events(reader, "fieldSelector=reason%3DConnectionDenied", now).await,
-            None => None,
+        // Only the card of an unhealthy pod shows them.
+        let denials = if warnings.is_some() && pods.values().flatten().any(|pod| !pod.full.is_null()) {
+            read_events(reader, "fieldSelector=reason%3DConnectionDenied", now).await
+        } else {
+            None
         };
         let all_objects = objects.values().flat_map(BTreeMap::values).flat_map(BTreeMap::values);
         Self {
@@ -291,7 +295,9 @@ impl Snapshot {
 
     /// kube-proxy's newest event about a connection that the pod could not open.
     pub fn denial(&self, pod: &Value) -> Option<&Warning> {
-        self.newest(&self.denials, pod, |event| event.reason == "ConnectionDenied")
+        self.newest(&self.denials, pod, |event| {
+            event.reason == "ConnectionDenied" && event.age < MAX_DENIAL_AGE_SECONDS
+        })
     }
 
     fn newest<'a>(

@@ -62,8 +62,7 @@ impl RolloutLease {
     }
 
     pub fn acquire_for(connect: impl Connect, holder: &str, timeout: Duration) -> Result<Self> {
-        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("cannot read the boot ID")?;
-        let boot = boot.replace('\n', "/");
+        let boot = boot_prefix()?;
         let process = format!("{boot}{}", std::process::id());
         let deadline = Instant::now() + timeout;
         loop {
@@ -125,11 +124,26 @@ async fn read(api: &ApiClient) -> Result<Value> {
     api.get_optional(&format!("{LEASES}/{NAME}")).await
 }
 
-/// Whether a command is renewing the Lease. That takes a few seconds to tell.
+/// Whether a command is renewing the Lease. If its holder has died on another host, that takes the Lease's duration.
 pub async fn is_in_use(api: &ApiClient) -> Result<bool> {
     let earlier = read(api).await?;
-    tokio::time::sleep(3 * RENEW_INTERVAL).await;
-    Ok(read(api).await?["spec"] != earlier["spec"])
+    if running_holder(&earlier, &boot_prefix()?).is_none() {
+        return Ok(false);
+    }
+    let deadline = Instant::now() + DURATION;
+    while Instant::now() < deadline {
+        tokio::time::sleep(RENEW_INTERVAL).await;
+        if read(api).await?["spec"] != earlier["spec"] {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// What precedes the PID in the annotation of a holder on this host.
+fn boot_prefix() -> Result<String> {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("cannot read the boot ID")?;
+    Ok(boot.replace('\n', "/"))
 }
 
 /// Fails with 409 if the Lease has changed since `previous`.

@@ -289,7 +289,7 @@ async fn report_unfinished_work(nodes: &NodeList) -> Result<usize> {
         return Ok(0);
     }
     if lease::is_in_use(&api).await? || !is_changing().await? {
-        warn("a configuration change, which is running".into());
+        warn("a configuration change; a command is changing the cluster".into());
         return Ok(0);
     }
     warn("a configuration change was interrupted; apply it again or run `keelson config rollback`".into());
@@ -359,7 +359,8 @@ fn clock_skew_warning(lease: &Value, now: Timestamp) -> Option<String> {
     })
 }
 
-/// Reports the daemons and certificates of all nodes and the datastore's usage. Workloads are not checked, so no tenant can fail it.
+/// Reports the daemons and certificates of all nodes, and the datastore's usage. Workloads are not checked, so no
+/// tenant can fail it.
 async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize {
     let scope = Scope {
         namespace: "",
@@ -382,6 +383,8 @@ async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize 
         .problems
         .iter()
         .filter(|problem| is_news(problem.reason, &problem.object.name, node_without_gateway))
+        // This node's certificates have a section of their own.
+        .filter(|problem| problem.reason != "CertificateExpiry" || problem.object.name != machine.name)
         .collect();
     let mut lines: Vec<String> = found
         .iter()

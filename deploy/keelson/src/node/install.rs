@@ -99,7 +99,11 @@ fn report_firewalls(programs: &Path) {
 /// certificates are left to the renewal, which also restarts the daemons that use them.
 pub fn refresh(mut bundle: JoinBundle) -> Result<()> {
     let pki = Path::new(CONFIG_DIR).join("pki");
-    let is_updated = |name: &String| name.ends_with(".kubeconfig") || !pki.join(name).exists();
+    let stem = |name: &String| Path::new(name).with_extension("");
+    let missing = bundle.credentials.keys().filter(|name| !pki.join(name).exists());
+    // A certificate and its key are installed together.
+    let incomplete = Vec::from_iter(missing.filter(|name| !name.ends_with(".kubeconfig")).map(stem));
+    let is_updated = |name: &String| name.ends_with(".kubeconfig") || incomplete.contains(&stem(name));
     bundle.credentials.retain(|name, _| is_updated(name));
     install_credentials(&bundle)?;
     files::set_up(&bundle.machine, files::applied()?)

@@ -642,12 +642,13 @@ async fn pod_whose_volume_is_on_a_cordoned_node_offers_to_uncordon_it() {
 
 #[tokio::test]
 async fn failing_application_is_told_of_its_denied_connection() {
-    for (age, expected) in [(60, true), (3600, false)] {
+    for (age, expected) in [(60, true), (900, false)] {
         let pod = crashing(1);
         let event = json!({
             "metadata": {"namespace": "shop"},
             "involvedObject": {"uid": pod["metadata"]["uid"]},
             "reason": "ConnectionDenied",
+            "reportingComponent": "kube-proxy",
             "message": "Cannot connect to pod db",
             "lastTimestamp": ago(age),
         });

@@ -36,7 +36,7 @@ pub(super) fn check_leaders(leases: &[Value], pods: &[Value], report: &mut Repor
     for pod in pods {
         pods_by_name.entry(pod.name()).or_default().push(pod);
     }
-    for lease in leases {
+    for lease in leases.iter().filter(|lease| lease.namespace() != "kube-node-lease") {
         let seconds = lease["spec"]["leaseDurationSeconds"].as_u64().unwrap_or(u64::MAX) / 3 * 2;
         if seconds > CLOSED_API_SECONDS {
             continue;
@@ -45,12 +45,12 @@ pub(super) fn check_leaders(leases: &[Value], pods: &[Value], report: &mut Repor
         let holder = lease["spec"]["holderIdentity"].text();
         let prefixes = holder.match_indices(['_', '-']).map(|(end, _)| &holder[..end]);
         let names = prefixes.take_while(|name| name.len() <= MAX_HOST_NAME).chain([holder]);
-        for pod in names
-            .filter_map(|name| pods_by_name.get(name))
-            .last()
-            .into_iter()
-            .flatten()
-        {
+        let Some(namesakes) = names.filter_map(|name| pods_by_name.get(name)).last() else {
+            continue;
+        };
+        let neighbor = namesakes.iter().find(|pod| pod.namespace() == lease.namespace());
+        // The Lease may be in another namespace, such as kube-system.
+        for pod in neighbor.map_or(&namesakes[..], std::slice::from_ref) {
             let name = qualified_name(lease);
             let reason =
                 format!("it holds the Lease {name}, so it may exit if the API is closed for {seconds} seconds");
@@ -111,19 +111,21 @@ mod tests {
 
     #[test]
     fn leaders_with_short_leases_may_restart() {
-        let pods = ["db", "db-operator-1"].map(|name| json!({"metadata": {"namespace": "a", "name": name}}));
-        for (holder, seconds, expected) in [
-            ("db-operator-1_0b4c-77", 15, "a/db-operator-1"),
-            ("db-operator-1-external", 45, "a/db-operator-1"),
-            ("db", 15, "a/db"),
-            ("db-operator-1_0b4c-77", 60, ""),
-            ("cp-1_0b4c-77", 15, ""),
-            ("", 15, ""),
+        let pods = [("a", "db"), ("b", "db"), ("a", "db-operator-1")]
+            .map(|(namespace, name)| json!({"metadata": {"namespace": namespace, "name": name}}));
+        for (namespace, holder, seconds, expected) in [
+            ("a", "db-operator-1_0b4c-77", 15, "a/db-operator-1"),
+            ("kube-system", "db-operator-1-external", 45, "a/db-operator-1"),
+            ("b", "db", 15, "b/db"),
+            ("kube-node-lease", "db", 40, ""),
+            ("a", "db-operator-1_0b4c-77", 60, ""),
+            ("a", "cp-1_0b4c-77", 15, ""),
+            ("a", "", 15, ""),
         ] {
             let spec = json!({"holderIdentity": holder, "leaseDurationSeconds": seconds});
             let mut report = Report::default();
             check_leaders(
-                &[json!({"metadata": {"name": "lock"}, "spec": spec})],
+                &[json!({"metadata": {"namespace": namespace, "name": "lock"}, "spec": spec})],
                 &pods,
                 &mut report,
             );
