@@ -169,6 +169,18 @@ fn every_daemon_starts_under_systemd_and_restarts() {
         wait_until_active(&machine, daemon);
     }
 
+    eprintln!("--- the watchdog restarts a frozen API server, and its outage restarts neither node daemon");
+    let invocations = || ["kubelet", "kube-proxy"].map(|daemon| machine.property(daemon, "InvocationID"));
+    let before = invocations();
+    let frozen = machine.property("kube-apiserver", "InvocationID");
+    machine.sh("systemctl kill --signal=STOP --kill-whom=main kube-apiserver");
+    poll(Instant::now() + 2 * TIMEOUT, "the watchdog", || {
+        machine.property("kube-apiserver", "InvocationID") != frozen
+    });
+    machine.sh("journalctl --unit kube-apiserver | grep 'Watchdog timeout'");
+    DAEMONS.iter().for_each(|daemon| wait_until_active(&machine, daemon));
+    assert_eq!(invocations(), before);
+
     eprintln!("--- what the kubelet started outlives its restart");
     let cgroup = machine.property("kubelet", "ControlGroup");
     let procs = format!("/sys/fs/cgroup/systemd{cgroup}/cgroup.procs");
