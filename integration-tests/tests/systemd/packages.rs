@@ -190,8 +190,15 @@ fn packages_are_upgraded_under_load() {
     let visits = ClientTraffic::start(&machine, &[&machine]);
 
     eprintln!("--- every component is upgraded, and nobody notices");
+    shell(&machine, "keelson backup enable");
+    let check_triggers = || {
+        for unit in ["keelson-backup.timer", "keelson-manifests.path", "keelson-renew.timer"] {
+            assert_eq!(machine.property(unit, "ActiveState"), "active", "{unit}");
+        }
+    };
     let output = upgrade(&machine, "/keelson/new").expect("upgraded");
     check_running(&machine, "new", "/usr/bin");
+    check_triggers();
     let positions: Vec<usize> = DAEMONS
         .iter()
         .filter_map(|daemon| output.find(&format!("{daemon} {VERSION}")))
@@ -208,6 +215,7 @@ fn packages_are_upgraded_under_load() {
     assert_eq!(shell(&machine, "tail --bytes=3 /usr/bin/kubelet"), "old");
     upgrade(&machine, "--back").expect("back");
     check_running(&machine, "old", "/usr/bin");
+    check_triggers();
     assert!(
         upgrade(&machine, "--back")
             .expect_err("nothing")
