@@ -391,6 +391,17 @@ impl VipAnnouncer {
         Some(self.link.as_ref()?.owners(&ports).await.is_empty())
     }
 
+    /// Whether a node answers for its own IPv4 address with this MAC address.
+    async fn is_node(&self, mac: Mac) -> bool {
+        let nodes = self.caches.nodes.list();
+        let addresses = nodes.iter().flat_map(|node| node_network_info(node).addresses);
+        let addresses = addresses.filter(IpAddr::is_ipv4).collect();
+        let (Some(link), Ok(ports)) = (&self.link, self.ports(&addresses).await) else {
+            return false;
+        };
+        link.owners(&ports).await.values().any(|owner| *owner == mac)
+    }
+
     /// Finds hosts already using addresses that this node is about to acquire. Skips addresses with a previous holder,
     /// which may still answer for them.
     async fn probe_conflicts(
@@ -462,7 +473,9 @@ impl VipAnnouncer {
                 self.stand_ins.give_way(&self.node, address);
                 continue;
             }
-            if self.report_conflict(address, mac) {
+            // A node that was cut off still has the address, and gives way when it reads the Lease.
+            let is_node = !self.reported.contains(&address) && self.is_node(mac).await;
+            if is_node || self.report_conflict(address, mac) {
                 link.announce(address);
             }
         }
