@@ -54,6 +54,12 @@ pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<ApiClient
     for path in paths {
         match load_value(path) {
             Err(ConfigError::Read { source, .. }) if has_file && source.kind() == ErrorKind::NotFound => (),
+            Err(ConfigError::Read { source, .. }) if source.kind() == ErrorKind::NotFound => {
+                bail!(
+                    "{} does not exist; name a kubeconfig with --kubeconfig or KUBECONFIG",
+                    path.display()
+                )
+            }
             document => files.push((path.as_path(), document?)),
         }
     }

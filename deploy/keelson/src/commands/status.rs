@@ -54,6 +54,7 @@ pub fn status() -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     report_version();
     let Some(machine) = HostState::read(Path::new("/")).machine else {
+        ensure!(super::migrate::report_status() == 0, "found 1 problem(s), see above");
         output::line("this host is not part of a cluster; run `keelson init` or `keelson join`");
         return Ok(());
     };

@@ -18,6 +18,8 @@ pub struct HostFacts {
     /// The line with the serial number of each CA that it trusts.
     pub cas: BTreeSet<String>,
     pub is_control_plane: bool,
+    /// Whether it has kubeadm's files, which stay until a migration is finished.
+    pub has_kubeadm: bool,
     pub has_node_programs: bool,
     pub has_server_programs: bool,
     /// Whether its `keelson` has the `config` command.
@@ -41,6 +43,7 @@ impl HostFacts {
                 ["address", address] => facts.address = address.parse().ok(),
                 ["ca", line] => drop(facts.cas.insert(line.into())),
                 ["control-plane"] => facts.is_control_plane = true,
+                ["kubeadm"] => facts.has_kubeadm = true,
                 ["node-programs"] => facts.has_node_programs = true,
                 ["server-programs"] => facts.has_server_programs = true,
                 ["configurable"] => facts.is_configurable = true,

@@ -11,6 +11,7 @@ echo "address $(flag node-ip)"
 echo "step $(cat /var/lib/keelson/apply/step)"
 sed -n '/BEGIN/{n;s/^/ca /p}' /etc/kubernetes/pki/ca.crt
 test -e /etc/kubernetes/pki/ca.key && echo control-plane
+test -e /etc/kubernetes/kubelet.conf && echo kubeadm
 has keelson && has kubelet && echo node-programs
 has kube-apiserver && echo server-programs
 keelson config --help >/dev/null && echo configurable

@@ -119,6 +119,18 @@ impl Remote {
         outcome
     }
 
+    /// Runs `work` while this host, which needs no `keelson`, keeps other runs of the command out.
+    pub fn while_locked(&self, command: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let timeout = HOLD_TIMEOUT.as_secs();
+        let script = format!(
+            "umask 077; exec 8>/run/keelson-{command}.lock
+            flock -w 10 8 || {{ echo 'another `keelson {command}` is running; wait until it ends' >&2; exit 1; }}
+            echo; echo '{HELD_MARKER}'
+            while timeout {timeout} sh -c 'read -r line'; do :; done"
+        );
+        self.while_holding(&format!("sh -c {}", super::ssh::quote(&script)), |_| work())
+    }
+
     pub fn execute(
         &self,
         script: &str,

@@ -71,6 +71,10 @@ fn kubeadm_1_34_is_migrated_by_the_manual() {
     cluster.run("grep 'maxPods: 77' cluster.yaml; grep api.example.com cluster.yaml");
     cluster.run(dry_run);
     cluster.assert_fails(start, "use --yes");
+    cluster.assert_fails("keelson apply -f cluster.yaml", "cp-1 is a node of kubeadm");
+    let mut other_run = cluster.hosts[0].start("flock /run/keelson-migrate.lock sleep 20");
+    cluster.assert_fails(START, "another `keelson migrate` is running");
+    other_run.wait().expect("it ends");
     cluster
         .hosts
         .iter()
@@ -85,6 +89,8 @@ fn kubeadm_1_34_is_migrated_by_the_manual() {
     eprintln!("--- to Keelson");
     assert!(cluster.run(&format!("{pause} --yes")).contains("paused"));
     cluster.assert_fails(&format!("{finish} --yes"), "worker is not migrated");
+    cluster.assert_fails("keelson apply -f cluster.yaml", "worker is a node of kubeadm");
+    cluster.worker().sh("keelson status | grep 'migration: incomplete'");
     cluster.run(&format!("{start} --yes"));
     verify(&cluster, "migrated", true);
     let find_password =

@@ -46,6 +46,10 @@ pub fn plan(hosts: &[Host], facts: &[HostFacts], releases: &[WantedRelease]) -> 
     for (index, (host, found)) in hosts.iter().zip(facts).enumerate() {
         check_identity(host, found)?;
         let (name, first) = (&host.name, &hosts[leader].name);
+        ensure!(
+            !found.has_kubeadm || found.name.is_some(),
+            "{name} is a node of kubeadm; move its cluster to Keelson with `keelson migrate start`"
+        );
         if facts[leader].is_member() {
             let is_foreign = !found.cas.is_empty() && found.cas.is_disjoint(&facts[leader].cas);
             ensure!(
@@ -164,6 +168,9 @@ mod tests {
                 ["SERVER a", "", "name w,ca other"],
                 "w and a belong to different clusters",
             ),
+            (["kubeadm,ca one", "", ""], "a is a node of kubeadm"),
+            (["SERVER a,kubeadm", "", "kubeadm,ca one"], "w is a node of kubeadm"),
+            (["SERVER a,kubeadm", "", ""], "Keep Join+ Join+"),
             (["SERVER a", "NODE b", ""], "b is already a worker"),
             (["SERVER x", "", ""], "a is already the node x"),
             (

@@ -60,6 +60,16 @@ impl Report {
         }
     }
 
+    /// Call after all checks. A misspelled `--ignore` leaves its error, so this is only a hint.
+    pub fn warn_of_unused_ignores(&mut self) {
+        for setting in &self.ignored {
+            if !self.warnings.iter().any(|warning| warning.subject == *setting) {
+                let finding = Finding::new(format!("--ignore {setting}"), "no check has named this setting");
+                self.warnings.insert(finding);
+            }
+        }
+    }
+
     pub fn print(&self) {
         for (list, heading, findings) in [
             ("errors", "errors", &self.errors),

@@ -35,8 +35,21 @@ struct Hosts {
 }
 
 impl Hosts {
-    fn read(arguments: &HostsArguments) -> Result<Self> {
+    /// Runs `work` while no other migration command can change the hosts.
+    fn with(arguments: &HostsArguments, work: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
         let config = config::check(ConfigFile::read(&arguments.file)?, None)?;
+        // The same host, in whatever order a file lists them.
+        let servers = config.hosts.iter().filter(|host| host.is_control_plane());
+        let lock_host = servers.min_by_key(|host| host.address).filter(|_| !arguments.dry_run);
+        let lock_host = lock_host.map(|host| Remote::for_host(host, &config.ssh)).transpose()?;
+        let run = || work(&Self::read(config, arguments)?);
+        match lock_host {
+            Some(remote) => remote.while_locked("migrate", run),
+            None => run(),
+        }
+    }
+
+    fn read(config: ClusterConfig, arguments: &HostsArguments) -> Result<Self> {
         let remotes = in_parallel(&config.hosts, |host| Remote::for_host(host, &config.ssh))?;
         let mut facts = in_parallel(&remotes, KubeadmFacts::read)?;
         for (remote, facts) in remotes.iter().zip(&mut facts).filter(|_| !arguments.dry_run) {
@@ -110,18 +123,21 @@ fn confirm(lines: &[String], arguments: &HostsArguments) -> Result<bool> {
 }
 
 pub fn start(arguments: &StartArguments) -> Result<()> {
-    let hosts = Hosts::read(&arguments.hosts)?;
+    Hosts::with(&arguments.hosts, |hosts| start_on(hosts, arguments))
+}
+
+fn start_on(hosts: &Hosts, arguments: &StartArguments) -> Result<()> {
     if let Some(name) = hosts.find(KubeadmFacts::is_keelson_only) {
         bail!("{name} already runs Keelson without kubeadm; manage this cluster with `keelson apply`");
     }
-    let mut run = Run::new(&hosts, Direction::ToKeelson, &arguments.hosts, &arguments.nodes)?;
+    let mut run = Run::new(hosts, Direction::ToKeelson, &arguments.hosts, &arguments.nodes)?;
     if run.plan.has(Step::SwitchToKeelson) {
         run.wait_for_api()?;
         let report = Report::ignoring(&arguments.ignore.settings);
         run.resources = check::before_start(&run.api, &hosts.config, &hosts.remotes, &hosts.facts, report)?;
     }
     let work = tempfile::tempdir().context("cannot create a temporary directory")?;
-    let payloads = release(arguments, &hosts, work.path())?;
+    let payloads = release(arguments, hosts, work.path())?;
     if !confirm(&run.describe(), &arguments.hosts)? {
         return Ok(());
     }
@@ -157,14 +173,21 @@ fn release(arguments: &StartArguments, hosts: &Hosts, work: &Path) -> Result<BTr
 }
 
 pub fn back(arguments: &BackArguments) -> Result<()> {
-    let hosts = Hosts::read(&arguments.hosts)?;
+    Hosts::with(&arguments.hosts, |hosts| back_on(hosts, arguments))
+}
+
+fn back_on(hosts: &Hosts, arguments: &BackArguments) -> Result<()> {
+    ensure!(
+        !hosts.facts.iter().all(KubeadmFacts::is_keelson_only),
+        "this cluster has no kubeadm to return to; the way back ends with `keelson migrate finish`"
+    );
     if let Some(name) = hosts.find(KubeadmFacts::is_keelson_only) {
         bail!("{name} has no kubeadm to return to; if it joined after the migration, remove it from the cluster");
     }
     if let Some(name) = hosts.find(|facts| !facts.get("packaged").is_empty()) {
         bail!("{name} has Keelson's packages, which have replaced kubeadm's kubelet");
     }
-    let mut run = Run::new(&hosts, Direction::ToKubeadm, &arguments.hosts, &arguments.nodes)?;
+    let mut run = Run::new(hosts, Direction::ToKubeadm, &arguments.hosts, &arguments.nodes)?;
     run.drops_unsupported = arguments.drop_unsupported;
     if run.plan.has(Step::SwitchToKubeadm) {
         run.wait_for_api()?;
@@ -182,7 +205,10 @@ pub fn back(arguments: &BackArguments) -> Result<()> {
 }
 
 pub fn finish(arguments: &HostsArguments) -> Result<()> {
-    let hosts = Hosts::read(arguments)?;
+    Hosts::with(arguments, |hosts| finish_on(hosts, arguments))
+}
+
+fn finish_on(hosts: &Hosts, arguments: &HostsArguments) -> Result<()> {
     let is_migrated =
         |facts: &KubeadmFacts| facts.is_keelson_only() || facts.state.as_ref().is_some_and(MigrationState::is_migrated);
     if let Some(name) = hosts.find(|facts| !is_migrated(facts)) {
@@ -202,7 +228,7 @@ pub fn finish(arguments: &HostsArguments) -> Result<()> {
             "kubeadm's kubelet settings and certificates"
         };
         format!(
-            "{}: delete {what}; switch containerd to Keelson's settings",
+            "{}: delete {what}; restart containerd with Keelson's pause image, CNI directory and registry settings",
             remote.name
         )
     }));
@@ -264,7 +290,21 @@ impl<'a> Run<'a> {
     }
 
     fn describe(&self) -> Vec<String> {
-        self.plan.steps.iter().map(|step| self.describe_step(*step)).collect()
+        let mut lines = Vec::new();
+        for (position, step) in self.plan.steps.iter().enumerate() {
+            lines.push(self.describe_step(*step));
+            if self.pauses_after(position) {
+                lines.push("pause; the next run does the rest".to_owned());
+            }
+        }
+        lines
+    }
+
+    fn pauses_after(&self, position: usize) -> bool {
+        let (index, step) = self.plan.steps[position];
+        let is_kubelet_step = matches!(step, Step::SwitchKubelet | Step::RestoreKubelet);
+        let is_last = position + 1 == self.plan.steps.len();
+        is_kubelet_step && !is_last && self.flags.pause_after.as_ref() == Some(&self.hosts.remotes[index].name)
     }
 
     fn upload(&self, payloads: &BTreeMap<Platform, Payload>) -> Result<()> {
@@ -303,9 +343,7 @@ impl<'a> Run<'a> {
                     "{error:#}\nto continue, run the command again; `keelson migrate start` and `back` both work from here"
                 ));
             }
-            let is_kubelet_step = matches!(step, Step::SwitchKubelet | Step::RestoreKubelet);
-            let is_last = position + 1 == self.plan.steps.len();
-            if is_kubelet_step && !is_last && self.flags.pause_after.as_ref() == Some(&self.hosts.remotes[index].name) {
+            if self.pauses_after(position) {
                 output::line("paused; run the command again to continue");
                 return Ok(false);
             }
@@ -341,6 +379,7 @@ impl<'a> Run<'a> {
                 step_command(arguments),
                 step_command("recover")
             );
+            output::line("if you interrupt this step, the host completes or undoes it by itself");
             remote.show(&script, input)
         };
         match step {

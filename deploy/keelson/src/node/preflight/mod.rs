@@ -259,7 +259,7 @@ fn check_environment(facts: &HostFacts) -> Vec<PreflightFinding> {
     }
     if let Some(free) = facts.free_disk.filter(|free| *free < MIN_FREE_DISK_PERCENT) {
         findings.push(Warning(format!(
-            "the file system of /var/lib has {free}% free, and below {MIN_FREE_DISK_PERCENT}% the node accepts no pods: free up disk space"
+            "the file system of /var/lib has {free}% free, and below {MIN_FREE_DISK_PERCENT}% the node accepts no pods: free up disk space, unless you have lowered `evictionHard`"
         )));
     }
     findings

@@ -56,12 +56,18 @@ fn from_node(node: &Value) -> Result<Host> {
 pub(super) fn check_listed(nodes: &[Value], hosts: &[Host], report: &mut Report) {
     for node in nodes {
         let listed = hosts.iter().find(|host| host.name == node.name());
-        let same = |(host, own): (&Host, Host)| (host.address, host.role) == (own.address, own.role);
-        if !listed.zip(from_node(node).ok()).is_some_and(same) {
-            report.error(
-                node.name(),
-                "the file does not list this node with its address and role",
-            );
+        match from_node(node) {
+            Ok(own) if listed.is_some_and(|host| (host.address, host.role) == (own.address, own.role)) => (),
+            Ok(own) => {
+                let role = if own.is_control_plane() {
+                    "control-plane"
+                } else {
+                    "worker"
+                };
+                let expected = format!("the address {} and the role {role}", own.address);
+                report.error(node.name(), format!("the file does not list this node with {expected}"));
+            }
+            Err(error) => report.error(node.name(), format!("{error:#}")),
         }
     }
     for host in hosts {

@@ -103,6 +103,7 @@ pub fn run(arguments: &CheckArguments) -> Result<()> {
         config.ssh = ssh;
     }
     inventory.check_objects(&config, &mut report)?;
+    report.warn_of_unused_ignores();
     report.print();
     report.ensure_no_errors()?;
     output::line(format_args!(

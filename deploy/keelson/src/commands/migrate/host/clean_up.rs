@@ -106,6 +106,7 @@ pub fn remove_keelson(state: &mut MigrationState) -> Result<()> {
         static_pods::STOPPED_DIR,
         crate::commands::manifests::FOLDER,
         "/var/lib/keelson",
+        "/etc/systemd/system/kube-apiserver.service.d",
     ] {
         let _ = fs::remove_dir(directory);
     }
