@@ -16,7 +16,7 @@ use super::platform::Platform;
 use crate::system::host;
 
 /// The metapackages that depend on everything a node needs.
-const METAPACKAGES: [&str; 2] = ["keelson-node", "keelson-control-plane"];
+pub const METAPACKAGES: [&str; 2] = ["keelson-node", "keelson-control-plane"];
 
 /// The prefix of unpack directories, followed by the PID.
 const UNPACK_DIR_PREFIX: &str = ".unpacked-";

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::config::Host;
 use crate::fleet::facts::HostFacts;
+use crate::release::contents::METAPACKAGES;
 use crate::release::package::PackageFormat;
 
 /// The release that a host should run.
@@ -114,12 +115,15 @@ fn is_outdated(host: &Host, found: &HostFacts, release: &WantedRelease) -> Resul
     // A worker may have the control plane's programs, which an upgrade leaves alone.
     let is_unused = |name: &str| {
         !host.is_control_plane()
-            && ["apiserver", "manager", "scheduler", "control-plane"]
+            && ["apiserver", "manager", "scheduler"]
                 .iter()
                 .any(|end| name.ends_with(end))
     };
+    // A rollback leaves the metapackages at the newer version, and no upgrade to the older release changes them.
     let differs = |(name, version): (&String, &String)| {
-        !is_unused(name) && release.versions.get(name).is_some_and(|wanted| wanted != version)
+        !is_unused(name)
+            && !METAPACKAGES.contains(&name.as_str())
+            && release.versions.get(name).is_some_and(|wanted| wanted != version)
     };
     Ok(installed.iter().any(differs) || found.was_interrupted_in("upgrade"))
 }
@@ -129,6 +133,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn host_that_was_rolled_back_is_up_to_date() {
+        let host = serde_json::from_value(json!({"name": "w", "address": "10.0.0.3"})).unwrap();
+        let release = WantedRelease {
+            format: Some(PackageFormat::Deb),
+            versions: ["keelson", "keelson-node"].map(|name| (name.into(), "1".into())).into(),
+        };
+        for (version, expected) in [("1", false), ("2", true)] {
+            let facts = HostFacts::parse(&format!(
+                "installed deb keelson {version}\ninstalled deb keelson-node 2"
+            ));
+            assert_eq!(is_outdated(&host, &facts, &release).unwrap(), expected);
+        }
+    }
 
     #[test]
     fn hosts_get_only_what_they_lack() {
