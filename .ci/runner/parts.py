@@ -193,7 +193,9 @@ SKIPPABLE: dict[str, str] = {
     "release-d361a4c": any_of(UPGRADE, LIFECYCLE),
     "release-f2230b6": "test(release_f2230b6_)",
     "s3-client": any_of("binary(=systemd) & test(/^volume_backup::/)", LIFECYCLE),
-    "s3-server": any_of("binary(=systemd) & test(/^(s3|cluster_services|volume_backup|manual::tutorial)::/)", LIFECYCLE),
+    "s3-server": any_of(
+        "binary(=systemd) & test(/^(s3|cluster_services|volume_backup|manual::tutorial)::/)", LIFECYCLE
+    ),
     "systemd-resolved": "test(/^node_network::dns_/)",
     "tinyproxy": "test(/^acme::orders::.*proxy|^cluster_services::/)",
 }

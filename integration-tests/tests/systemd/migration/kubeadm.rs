@@ -223,10 +223,12 @@ impl KubeadmCluster {
     pub fn reboot(&mut self) {
         let before = self.run(CONTAINERS);
         for (index, host) in self.hosts.iter_mut().enumerate() {
-            host.cut_power();
+            // The boot ends only when Keelson's API server has reached the other members.
+            host.power_on();
             self.workstation
                 .connect_port(index, host, &format!("10.0.0.{}", index + 1));
             add_default_route(host);
+            host.wait_for_boot();
         }
         machine::poll(Instant::now() + SLOW_TIMEOUT, "every container to restart", || {
             let containers = self.try_run(CONTAINERS).unwrap_or_else(|_| before.clone());
