@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use reachability::UnreachableNodes;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::candidates::{self, VipCandidates};
 use super::election::{LeaseAction, LeaseSnapshot, VipElection};
@@ -52,6 +52,9 @@ const LINGER_TICKS: u32 = 8;
 /// An address is announced on each of the first ticks, since packets can be lost, and periodically after that.
 const INITIAL_ANNOUNCE_TICKS: u32 = 3;
 const ANNOUNCE_INTERVAL_TICKS: u32 = 30;
+/// How long a node that was cut off may take to give way, and for how long its later claims then count as a conflict.
+const GIVE_WAY_TIMEOUT: Duration = Duration::from_secs(30);
+const CLAIM_MEMORY: Duration = Duration::from_secs(120);
 
 /// Takes part in the VIP election until shutdown. `target` is the configuration of `client`.
 pub async fn run(
@@ -109,6 +112,7 @@ pub async fn run(
             "remove the address from the host outside the cluster, or from the cluster's settings",
         ),
         is_disputed: false,
+        claims_by_nodes: BTreeMap::new(),
     };
     let mut halves = tokio::time::interval(TICK_INTERVAL / 2);
     halves.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -196,6 +200,8 @@ struct VipAnnouncer {
     rival: FailureLog,
     /// Another host has used one of the addresses since the last tick.
     is_disputed: bool,
+    /// When another node first claimed an address that is held here.
+    claims_by_nodes: BTreeMap<(IpAddr, Mac), Instant>,
 }
 
 /// The Leases as last listed, for conditional updates.
@@ -391,15 +397,15 @@ impl VipAnnouncer {
         Some(self.link.as_ref()?.owners(&ports).await.is_empty())
     }
 
-    /// Whether a node answers for its own IPv4 address with this MAC address.
-    async fn is_node(&self, mac: Mac) -> bool {
+    /// The MAC addresses with which the nodes answer for their own IPv4 addresses.
+    async fn node_macs(&self) -> BTreeSet<Mac> {
         let nodes = self.caches.nodes.list();
         let addresses = nodes.iter().flat_map(|node| node_network_info(node).addresses);
         let addresses = addresses.filter(IpAddr::is_ipv4).collect();
         let (Some(link), Ok(ports)) = (&self.link, self.ports(&addresses).await) else {
-            return false;
+            return BTreeSet::new();
         };
-        link.owners(&ports).await.values().any(|owner| *owner == mac)
+        link.owners(&ports).await.into_values().collect()
     }
 
     /// Finds hosts already using addresses that this node is about to acquire. Skips addresses with a previous holder,
@@ -467,15 +473,24 @@ impl VipAnnouncer {
             .map(|seen| parse_leases(&seen).holders)
             .unwrap_or_default();
         let mut held: BTreeSet<IpAddr> = self.held.keys().copied().collect();
+        self.claims_by_nodes.retain(|_, first| first.elapsed() < CLAIM_MEMORY);
+        let mut node_macs = None;
         for (address, mac) in link.claims() {
             if holders.get(&address) != Some(&self.node) {
                 held.remove(&address);
                 self.stand_ins.give_way(&self.node, address);
                 continue;
             }
+            if node_macs.is_none() && !self.reported.contains(&address) {
+                node_macs = Some(self.node_macs().await);
+            }
             // A node that was cut off still has the address, and gives way when it reads the Lease.
-            let is_node = !self.reported.contains(&address) && self.is_node(mac).await;
-            if is_node || self.report_conflict(address, mac) {
+            let is_node = node_macs.as_ref().is_some_and(|macs| macs.contains(&mac));
+            let is_giving_way = is_node && {
+                let first = self.claims_by_nodes.entry((address, mac)).or_insert_with(Instant::now);
+                first.elapsed() < GIVE_WAY_TIMEOUT
+            };
+            if is_giving_way || self.report_conflict(address, mac) {
                 link.announce(address);
             }
         }
