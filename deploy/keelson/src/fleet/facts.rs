@@ -20,6 +20,8 @@ pub struct HostFacts {
     pub is_control_plane: bool,
     /// Whether it has kubeadm's files, which stay until a migration is finished.
     pub has_kubeadm: bool,
+    /// A migration has begun, and has not switched its kubelet.
+    pub is_migrating: bool,
     pub has_node_programs: bool,
     pub has_server_programs: bool,
     /// Whether its `keelson` has the `config` command.
@@ -44,6 +46,7 @@ impl HostFacts {
                 ["ca", line] => drop(facts.cas.insert(line.into())),
                 ["control-plane"] => facts.is_control_plane = true,
                 ["kubeadm"] => facts.has_kubeadm = true,
+                ["migrating"] => facts.is_migrating = true,
                 ["node-programs"] => facts.has_node_programs = true,
                 ["server-programs"] => facts.has_server_programs = true,
                 ["configurable"] => facts.is_configurable = true,

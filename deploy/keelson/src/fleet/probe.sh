@@ -12,6 +12,7 @@ echo "step $(cat /var/lib/keelson/apply/step)"
 sed -n '/BEGIN/{n;s/^/ca /p}' /etc/kubernetes/pki/ca.crt
 test -e /etc/kubernetes/pki/ca.key && echo control-plane
 test -e /etc/kubernetes/kubelet.conf && echo kubeadm
+grep -q '"kubelet":"\(Kubeadm\|Switching\)"' /var/lib/keelson/migration/state.json && echo migrating
 has keelson && has kubelet && echo node-programs
 has kube-apiserver && echo server-programs
 keelson config --help >/dev/null && echo configurable

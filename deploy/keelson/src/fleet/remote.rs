@@ -1,11 +1,11 @@
 //! Runs scripts on one host, which may be this one.
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use serde::de::DeserializeOwned;
 
 use super::facts::{HostFacts, PROBE_SCRIPT};
@@ -101,11 +101,7 @@ impl Remote {
             .map_while(Result::ok)
             .any(|line| line == HELD_MARKER)
         {
-            let error = child.wait_with_output()?.stderr;
-            bail!(
-                "{}",
-                String::from_utf8_lossy(&error).trim().trim_start_matches("keelson: ")
-            );
+            return Err(self.failure(&child.wait_with_output()?));
         }
         let (stop, stopped) = mpsc::channel::<()>();
         let heartbeat = std::thread::spawn(move || {
@@ -119,8 +115,9 @@ impl Remote {
         outcome
     }
 
-    /// Runs `work` while this host, which needs no `keelson`, keeps other runs of the command out.
-    pub fn while_locked(&self, command: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// Runs `work` while this host, which needs no `keelson`, keeps other runs of the command out. `work` can ask
+    /// whether it still does.
+    pub fn while_locked(&self, command: &str, work: impl FnOnce(&dyn Fn() -> bool) -> Result<()>) -> Result<()> {
         let timeout = HOLD_TIMEOUT.as_secs();
         let script = format!(
             "umask 077; exec 8>/run/keelson-{command}.lock
@@ -128,7 +125,7 @@ impl Remote {
             echo; echo '{HELD_MARKER}'
             while timeout {timeout} sh -c 'read -r line'; do :; done"
         );
-        self.while_holding(&format!("sh -c {}", super::ssh::quote(&script)), |_| work())
+        self.while_holding(&format!("sh -c {}", super::ssh::quote(&script)), work)
     }
 
     pub fn execute(
@@ -140,17 +137,23 @@ impl Remote {
         let mut child = self.spawn(script, stdout)?;
         let fed = child.stdin.take().map_or(Ok(()), |mut stdin| feed(&mut stdin));
         let output = child.wait_with_output().context("cannot run ssh")?;
+        if !output.status.success() {
+            return Err(self.failure(&output));
+        }
+        fed.with_context(|| format!("{}: cannot send data", self.name))?;
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    fn failure(&self, output: &Output) -> anyhow::Error {
         let name = &self.name;
         let error = String::from_utf8_lossy(&output.stderr);
         let error = error.trim().trim_start_matches("keelson: ");
-        match output.status.code() {
-            Some(0) => fed.with_context(|| format!("{name}: cannot send data"))?,
-            Some(SSH_FAILED) if error.contains("Permission denied") || error.contains("Host key") => {
-                bail!("{name}: {error} (SSH must work without a prompt for a password or host key)")
-            }
-            _ => bail!("{name}: {error}"),
+        let is_prompt = error.contains("Permission denied") || error.contains("Host key");
+        if output.status.code() == Some(SSH_FAILED) && is_prompt {
+            anyhow!("{name}: {error} (SSH must work without a prompt for a password or host key)")
+        } else {
+            anyhow!("{name}: {error}")
         }
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// Returns the script's output. Secrets belong in `input`, which is neither logged nor in the process list.

@@ -48,7 +48,7 @@ pub fn plan(hosts: &[Host], facts: &[HostFacts], releases: &[WantedRelease]) -> 
         check_identity(host, found)?;
         let (name, first) = (&host.name, &hosts[leader].name);
         ensure!(
-            !found.has_kubeadm || found.name.is_some(),
+            !found.is_migrating && (!found.has_kubeadm || found.name.is_some()),
             "{name} is a node of kubeadm; move its cluster to Keelson with `keelson migrate start`"
         );
         if facts[leader].is_member() {
@@ -189,6 +189,7 @@ mod tests {
             ),
             (["kubeadm,ca one", "", ""], "a is a node of kubeadm"),
             (["SERVER a,kubeadm", "", "kubeadm,ca one"], "w is a node of kubeadm"),
+            (["SERVER a,kubeadm", "SERVER b,migrating", ""], "b is a node of kubeadm"),
             (["SERVER a,kubeadm", "", ""], "Keep Join+ Join+"),
             (["SERVER a", "NODE b", ""], "b is already a worker"),
             (["SERVER x", "", ""], "a is already the node x"),

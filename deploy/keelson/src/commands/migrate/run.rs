@@ -27,6 +27,9 @@ use crate::system::output::{self, Progress};
 
 const API_START_TIMEOUT: Duration = Duration::from_secs(180);
 
+/// Fails if the command no longer has the lock that keeps other migration commands out.
+type CheckLock<'a> = &'a dyn Fn() -> Result<()>;
+
 /// The hosts of the file, in its order.
 struct Hosts {
     config: ClusterConfig,
@@ -36,16 +39,24 @@ struct Hosts {
 
 impl Hosts {
     /// Runs `work` while no other migration command can change the hosts.
-    fn with(arguments: &HostsArguments, work: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
+    fn with(arguments: &HostsArguments, work: impl FnOnce(&Self, CheckLock<'_>) -> Result<()>) -> Result<()> {
         let config = config::check(ConfigFile::read(&arguments.file)?, None)?;
         // The same host, in whatever order a file lists them.
         let servers = config.hosts.iter().filter(|host| host.is_control_plane());
         let lock_host = servers.min_by_key(|host| host.address).filter(|_| !arguments.dry_run);
         let lock_host = lock_host.map(|host| Remote::for_host(host, &config.ssh)).transpose()?;
-        let run = || work(&Self::read(config, arguments)?);
+        let run = |is_locked: &dyn Fn() -> bool| {
+            work(&Self::read(config, arguments)?, &|| {
+                ensure!(
+                    is_locked(),
+                    "the connection that holds the migration's lock was lost; run the command again"
+                );
+                Ok(())
+            })
+        };
         match lock_host {
             Some(remote) => remote.while_locked("migrate", run),
-            None => run(),
+            None => run(&|| true),
         }
     }
 
@@ -123,10 +134,12 @@ fn confirm(lines: &[String], arguments: &HostsArguments) -> Result<bool> {
 }
 
 pub fn start(arguments: &StartArguments) -> Result<()> {
-    Hosts::with(&arguments.hosts, |hosts| start_on(hosts, arguments))
+    Hosts::with(&arguments.hosts, |hosts, check_lock| {
+        start_on(hosts, arguments, check_lock)
+    })
 }
 
-fn start_on(hosts: &Hosts, arguments: &StartArguments) -> Result<()> {
+fn start_on(hosts: &Hosts, arguments: &StartArguments, check_lock: CheckLock<'_>) -> Result<()> {
     if let Some(name) = hosts.find(KubeadmFacts::is_keelson_only) {
         bail!("{name} already runs Keelson without kubeadm; manage this cluster with `keelson apply`");
     }
@@ -142,7 +155,7 @@ fn start_on(hosts: &Hosts, arguments: &StartArguments) -> Result<()> {
         return Ok(());
     }
     run.upload(&payloads)?;
-    if run.execute()? {
+    if run.execute(check_lock)? {
         let file = arguments.hosts.file.display();
         output::line(format_args!(
             "the cluster runs on Keelson; `keelson migrate back -f {file}` returns to kubeadm until you run `keelson migrate finish -f {file}`"
@@ -173,13 +186,15 @@ fn release(arguments: &StartArguments, hosts: &Hosts, work: &Path) -> Result<BTr
 }
 
 pub fn back(arguments: &BackArguments) -> Result<()> {
-    Hosts::with(&arguments.hosts, |hosts| back_on(hosts, arguments))
+    Hosts::with(&arguments.hosts, |hosts, check_lock| {
+        back_on(hosts, arguments, check_lock)
+    })
 }
 
-fn back_on(hosts: &Hosts, arguments: &BackArguments) -> Result<()> {
+fn back_on(hosts: &Hosts, arguments: &BackArguments, check_lock: CheckLock<'_>) -> Result<()> {
     ensure!(
         !hosts.facts.iter().all(KubeadmFacts::is_keelson_only),
-        "this cluster has no kubeadm to return to; the way back ends with `keelson migrate finish`"
+        "this cluster has no kubeadm to return to; its migration is finished, or it never had one"
     );
     if let Some(name) = hosts.find(KubeadmFacts::is_keelson_only) {
         bail!("{name} has no kubeadm to return to; if it joined after the migration, remove it from the cluster");
@@ -198,17 +213,17 @@ fn back_on(hosts: &Hosts, arguments: &BackArguments) -> Result<()> {
             .iter()
             .try_for_each(|remote| remote.run(&command, "").map(drop))?;
     }
-    if confirm(&run.describe(), &arguments.hosts)? && run.execute()? {
+    if confirm(&run.describe(), &arguments.hosts)? && run.execute(check_lock)? {
         output::line("the cluster runs on kubeadm again");
     }
     Ok(())
 }
 
 pub fn finish(arguments: &HostsArguments) -> Result<()> {
-    Hosts::with(arguments, |hosts| finish_on(hosts, arguments))
+    Hosts::with(arguments, |hosts, check_lock| finish_on(hosts, arguments, check_lock))
 }
 
-fn finish_on(hosts: &Hosts, arguments: &HostsArguments) -> Result<()> {
+fn finish_on(hosts: &Hosts, arguments: &HostsArguments, check_lock: CheckLock<'_>) -> Result<()> {
     let is_migrated =
         |facts: &KubeadmFacts| facts.is_keelson_only() || facts.state.as_ref().is_some_and(MigrationState::is_migrated);
     if let Some(name) = hosts.find(|facts| !is_migrated(facts)) {
@@ -240,6 +255,7 @@ fn finish_on(hosts: &Hosts, arguments: &HostsArguments) -> Result<()> {
     }
     let progress = Progress::start();
     for remote in remaining {
+        check_lock()?;
         remote.show(&step_command("finish"), "")?;
         progress.step(format_args!("{}: finished", remote.name));
     }
@@ -328,8 +344,9 @@ impl<'a> Run<'a> {
     }
 
     /// Returns false after a pause.
-    fn execute(&self) -> Result<bool> {
+    fn execute(&self, check_lock: CheckLock<'_>) -> Result<bool> {
         for (position, &(index, step)) in self.plan.steps.iter().enumerate() {
+            check_lock()?;
             self.progress.step(self.describe_step((index, step)));
             if let Err(error) = self.run_step(index, step) {
                 match step {
