@@ -4,9 +4,10 @@ import json
 import os
 import subprocess
 from collections.abc import Mapping
+from pathlib import Path
 
 from .parts import Part
-from .paths import REPORTS_DIR, ROOT
+from .paths import REPORTS_DIR, ROOT, TARGET_DIR
 from .report import TestResult, parse_junit
 
 BINARIES = REPORTS_DIR / "binaries.json"
@@ -18,6 +19,11 @@ PREBUILT = ["--binaries-metadata", str(BINARIES), "--cargo-metadata", str(METADA
 def build() -> None:
     # The daemons and the tests in one command: built apart, they enable different features and every dependency compiles twice.
     subprocess.run(["cargo", "build", "--workspace", "--bins", "--tests", "--locked"], cwd=ROOT, check=True)
+
+
+def build_optimized() -> Path:
+    subprocess.run(["cargo", "build", "--release", "--locked"], cwd=ROOT, check=True)
+    return TARGET_DIR / "release"
 
 
 def index_binaries() -> None:

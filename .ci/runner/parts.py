@@ -13,6 +13,8 @@ class Part:
     ignored: bool = False
     # Sets KEELSON_SEED to a value that no earlier run had.
     new_seed: bool = False
+    # Runs the programs of a release build, because several hosts with debug builds overload a small machine.
+    optimized: bool = False
     # The nextest profile, which sets how long a test may take.
     profile: str = "full"
     # Defaults; the caller's environment wins.
@@ -118,6 +120,7 @@ FULL: dict[str, Part] = {
         LIFECYCLE,
         ("debian-host", "old-kubectl", "manual-software", "age", "s3-client", "s3-server", "release-d361a4c"),
         new_seed=True,
+        optimized=True,
     ),
     "kernel": Part(KERNEL, ("debian-host", "debian-vm", "old-kubectl"), packages="kernel", ignored=True),
     "platforms": Part(

@@ -59,7 +59,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// The directory with the built daemons.
 fn build_dir() -> PathBuf {
     let own = std::env::current_exe().expect("this program");
-    let directory = own.parent().and_then(Path::parent).expect("cargo's folder").to_owned();
+    let beside_tests = own.parent().and_then(Path::parent).expect("cargo's folder");
+    let directory = std::env::var_os("KEELSON_PROGRAMS").map_or_else(|| beside_tests.to_owned(), PathBuf::from);
     for program in DAEMONS.iter().chain(&["keelson"]) {
         assert!(
             directory.join(program).is_file(),

@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
 use clients::History;
-use fleet::Fleet;
+use fleet::{CERTIFICATE_LIFETIME, Fleet};
 use invariants::Baselines;
 use plan::{FIRST_CONTROL_PLANE, FIRST_WORKER, Role, Step};
 use testing::env_number;
@@ -71,6 +71,14 @@ impl Run {
         self.check_failover(number);
         self.check_invariants();
     }
+
+    /// On a fast machine, the steps end before the certificates have expired three times.
+    fn outlast_certificates(&mut self, started: Instant) {
+        while started.elapsed() < 3 * CERTIFICATE_LIFETIME {
+            std::thread::sleep(Duration::from_mins(1));
+            self.check_invariants();
+        }
+    }
 }
 
 #[test]
@@ -95,6 +103,10 @@ fn cluster_survives_a_year_of_operation() {
             eprintln!("--- {:.0?}, step {begun} of {total}: {step:?}", started.elapsed());
             run.run_step(begun, *step);
         }
+        if only.is_empty() {
+            run.outlast_certificates(started);
+        }
+        eprintln!("--- {:.0?}, done", started.elapsed());
     }));
     if let Err(panic) = outcome {
         run.fleet.print_journals();

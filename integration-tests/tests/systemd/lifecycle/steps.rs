@@ -46,7 +46,8 @@ fn command(machine: &Machine, line: &str, interruption: Option<Duration>) {
 }
 
 fn assert_status_fails(machine: &Machine) {
-    wait_for(machine, "! keelson status", STATUS_TIMEOUT);
+    let output = wait_for(machine, "! keelson status 2>&1", STATUS_TIMEOUT);
+    eprintln!("$ keelson status\n{output}");
 }
 
 impl Run {
@@ -101,19 +102,7 @@ impl Run {
                 self.fleet.power_on(host);
             }
             Action::FillDisk(host) => self.fill_disk(host),
-            Action::StopDaemon(host, daemon) => {
-                let machine = self.fleet.machine(host);
-                // A renewal would start it again.
-                run(machine, &format!("systemctl mask --runtime --now {daemon}"));
-                assert_status_fails(machine);
-                if ["kube-apiserver", "kubelet", "kube-proxy"].contains(&daemon) {
-                    assert_status_fails(self.fleet.control_plane_besides(host));
-                }
-                run(
-                    machine,
-                    &format!("systemctl unmask --runtime {daemon}; systemctl start {daemon}"),
-                );
-            }
+            Action::StopDaemon(host, daemon) => self.break_daemon(host, daemon),
             Action::PowerOff(host) => {
                 self.move_database_away(host);
                 let drain = format!(
@@ -264,6 +253,25 @@ impl Run {
             }
         });
         self.fleet.hosts.insert(host, rebooting);
+    }
+
+    /// The daemon cannot start again, although systemd and renewals try.
+    fn break_daemon(&self, host: HostId, daemon: &str) {
+        let machine = self.fleet.machine(host);
+        let directory = format!("/run/systemd/system/{daemon}.service.d");
+        run(
+            machine,
+            &format!(
+                "mkdir -p {directory}; printf '[Service]\nExecStartPre=false\n' >{directory}/broken.conf
+                systemctl daemon-reload; systemctl stop {daemon}; systemctl start --no-block {daemon}"
+            ),
+        );
+        assert_status_fails(machine);
+        assert_status_fails(self.fleet.control_plane_besides(host));
+        run(
+            machine,
+            &format!("rm {directory}/broken.conf; systemctl daemon-reload; systemctl restart {daemon}"),
+        );
     }
 
     fn fill_disk(&self, host: HostId) {
