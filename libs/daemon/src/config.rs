@@ -9,8 +9,9 @@ use serde_json::{Map, Value};
 /// An invalid configuration. The message is one line with the file, the key and what was expected.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
+    /// The raw identifier keeps the cause out of `Error::source`, where a chain of errors would print it again.
     #[error("{}: cannot be read: {source}", path.display())]
-    Read { path: PathBuf, source: std::io::Error },
+    Read { path: PathBuf, r#source: std::io::Error },
     /// The file's content is invalid.
     #[error("{}: {}", path.display(), printable(what))]
     Content {
@@ -345,6 +346,13 @@ mod tests {
     #[serde(default)]
     struct Nested {
         mode: u32,
+    }
+
+    #[test]
+    fn cause_of_an_unreadable_file_is_printed_once() {
+        let error = load::<Sample>(Path::new("/no/such/file"), "a/v1", "Sample").unwrap_err();
+        let message = format!("{:#}", anyhow::Error::from(error));
+        assert_eq!(message.matches("No such file").count(), 1, "{message}");
     }
 
     fn read(text: &str) -> Result<Sample, String> {
