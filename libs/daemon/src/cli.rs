@@ -210,8 +210,9 @@ pub fn init_log(options: &LogOptions) {
         _ => "trace",
     };
     // These libraries log every frame at the verbose levels, and openraft every failed call; the store logs leadership
-    // and unreachable members itself.
-    let quiet = "h2=info,hyper=info,rustls=info,tower=info,sled=info,openraft=off,tonic=info";
+    // and unreachable members itself. rustls warns of each connection whose server name is an IP address.
+    let quiet =
+        "h2=info,hyper=info,rustls=info,rustls::msgs::handshake=error,tower=info,sled=info,openraft=off,tonic=info";
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(format!("{level},{quiet}")));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
