@@ -49,6 +49,7 @@ pub(super) fn denied_set(direction: PolicyDirection) -> String {
 ///
 /// If the policy table does not exist.
 pub fn read_denials(families: &[NftFamily]) -> io::Result<Vec<Denial>> {
+    let socket = netfilter::open()?;
     let mut denials = Vec::new();
     for family in families {
         let family = match family {
@@ -61,7 +62,7 @@ pub fn read_denials(families: &[NftFamily]) -> io::Result<Vec<Denial>> {
                 SetElementList::Set(denied_set(direction)),
             ];
             let request = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
-            let keys = netfilter::dump(&netfilter::open()?, family, request, element_keys)?;
+            let keys = netfilter::dump(&socket, family, request, element_keys)?;
             denials.extend(keys.iter().flatten().filter_map(|key| parse_key(direction, key)));
         }
     }
@@ -159,12 +160,12 @@ pub(super) async fn report(pods: Cache<PolicyPod>, events: EventRecorder, famili
         failure_log.succeeded();
         reported.retain(|_, time| time.elapsed() < REPEAT_INTERVAL);
         denials.retain(|denial| !reported.contains_key(denial));
-        denials.truncate(MAX_REPORTS_PER_POLL);
+        let denials = choose_reports(denials);
         if denials.is_empty() {
             continue;
         }
         let pods = pods.list();
-        let pods = by_address(&pods);
+        let pods = pods_of(&denials, &pods);
         for denial in denials {
             reported.insert(denial, Instant::now());
             for (pod, reason, message) in events_for(&denial, &pods) {
@@ -174,11 +175,24 @@ pub(super) async fn report(pods: Cache<PolicyPod>, events: EventRecorder, famili
     }
 }
 
-fn by_address(pods: &[Arc<PolicyPod>]) -> PodsByAddress<'_> {
+/// Takes turns among the sets, so that the denials of one direction or IP family cannot hide the others.
+fn choose_reports(mut denials: Vec<Denial>) -> Vec<Denial> {
+    let mut turns = HashMap::new();
+    denials.sort_by_cached_key(|denial| {
+        let turn = turns.entry((denial.direction, denial.client.is_ipv6())).or_insert(0);
+        *turn += 1;
+        *turn
+    });
+    denials.truncate(MAX_REPORTS_PER_POLL);
+    denials
+}
+
+fn pods_of<'a>(denials: &[Denial], pods: &'a [Arc<PolicyPod>]) -> PodsByAddress<'a> {
+    let wanted = Vec::from_iter(denials.iter().flat_map(|denial| [denial.client, denial.server]));
     let addresses = pods
         .iter()
         .flat_map(|pod| pod.addresses.iter().map(move |address| (*address, &**pod)));
-    addresses.collect()
+    addresses.filter(|(address, _)| wanted.contains(address)).collect()
 }
 
 #[cfg(test)]
@@ -187,6 +201,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn scan_of_many_pods_hides_no_egress_denial() {
+        let denial = |direction, host| Denial {
+            direction,
+            client: [10, 0, 0, 1].into(),
+            server: [10, 0, 1, host].into(),
+            protocol: PortProtocol::Tcp,
+            port: 80,
+        };
+        let egress = denial(PolicyDirection::Egress, 0);
+        let scan = (1..20).map(|host| denial(PolicyDirection::Ingress, host));
+        let chosen = choose_reports(scan.chain([egress]).collect());
+        assert_eq!(chosen.len(), MAX_REPORTS_PER_POLL);
+        assert!(chosen.contains(&egress));
+    }
 
     #[test]
     fn events_name_only_pods_of_their_own_namespace() {
@@ -221,7 +251,7 @@ mod tests {
                 protocol: PortProtocol::Tcp,
                 port: 80,
             };
-            let events = events_for(&denial, &by_address(&pods));
+            let events = events_for(&denial, &pods_of(&[denial], &pods));
             let lines = Vec::from_iter(
                 events
                     .iter()

@@ -296,7 +296,7 @@ impl Snapshot {
     /// kube-proxy's newest event about a connection that the pod could not open.
     pub fn denial(&self, pod: &Value) -> Option<&Warning> {
         self.newest(&self.denials, pod, |event| {
-            event.reason == "ConnectionDenied" && event.age < MAX_DENIAL_AGE_SECONDS
+            event.reporting_component == "kube-proxy" && event.age < MAX_DENIAL_AGE_SECONDS
         })
     }
 
