@@ -191,6 +191,9 @@ impl InMemoryServer {
             ),
             outgoing,
             peers: endpoints::aggregation::peers::PeerProxy::new(&prometheus::Registry::new()).unwrap(),
+            explanations: endpoints::explanations::Explanations::new(
+                egress::tls::config(&TrustRoots::Unchecked, None).unwrap(),
+            ),
             usage: endpoints::usage::UsageCollector::default(),
             tokens: Arc::new(ServiceAccountTokens::new(
                 TokenOptions::default(),
@@ -357,6 +360,8 @@ fn every_path_outside_of_resources() {
         "/openapi/v3/api/v1",
         "/openid/v1/jwks",
         "/keelson/api-servers",
+        "/keelson/why/pod",
+        "/keelson/why/request",
         "/.well-known/openid-configuration",
         "/logs",
         "/debug/pprof",

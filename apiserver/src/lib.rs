@@ -209,6 +209,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         outgoing,
         aggregator,
         nodes: http::logs::KubeletClients::new(kubelets, stock),
+        explanations: endpoints::explanations::Explanations::new(peer.config(&["http/1.1"])?),
         usage: endpoints::usage::UsageCollector::default(),
         tokens,
         console,

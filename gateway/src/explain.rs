@@ -1,9 +1,12 @@
 //! Explains how a request is routed, for `keelson why`.
 
+use std::sync::Arc;
+
 use http::{HeaderMap, Method, Uri};
+use serde_json::{Value, json};
 
 use crate::access_control::AccessControl;
-use crate::actions::WeightedBackend;
+use crate::actions::{RouteOwner, WeightedBackend};
 use crate::ingress::HostHandshake;
 use crate::plan::{HostHandler, ListenerHandler, PortConfig, RoutingPlan};
 use crate::rules::{MatchError, MatchInput, PathMatcher, RoutingRule};
@@ -11,8 +14,28 @@ use crate::rules::{MatchError, MatchInput, PathMatcher, RoutingRule};
 /// The admin endpoint, queried with `?url=https://shop.example.com/path`.
 pub(crate) const EXPLAIN_PATH: &str = "/debug/request";
 
+/// What happens to the request on one socket. The API server shows it to those who may read its route.
+pub(crate) struct Routing {
+    route: Option<Arc<RouteOwner>>,
+    pub text: String,
+}
+
+impl Routing {
+    pub fn without_route(text: String) -> Self {
+        Self { route: None, text }
+    }
+
+    pub fn to_json(&self) -> Value {
+        let route = self
+            .route
+            .as_ref()
+            .map(|route| json!({"kind": route.kind, "namespace": route.key.namespace, "name": route.key.name}));
+        json!({"route": route, "text": self.text})
+    }
+}
+
 /// Describes what happens to a GET of this URL on each socket that it may arrive at.
-pub(crate) fn explain(plan: &RoutingPlan, url: &Uri) -> String {
+pub(crate) fn explain(plan: &RoutingPlan, url: &Uri) -> Vec<Routing> {
     let is_secure = url.scheme_str() == Some("https");
     let port = url.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
     let host = url.host().unwrap_or_default().to_ascii_lowercase();
@@ -20,7 +43,7 @@ pub(crate) fn explain(plan: &RoutingPlan, url: &Uri) -> String {
         .port_configs
         .iter()
         .filter(|(socket, port_config)| port_config.port == port && !socket.is_udp);
-    let mut text = String::new();
+    let mut routings = Vec::new();
     for (socket, port_config) in port_configs {
         // Each Gateway with its own address has its own node port.
         let suffix = if socket.port == port {
@@ -28,16 +51,26 @@ pub(crate) fn explain(plan: &RoutingPlan, url: &Uri) -> String {
         } else {
             format!(" (node port {})", socket.port)
         };
-        text += &format!("port {port}{suffix}\n");
-        text += &explain_port(port_config, &host, url, is_secure);
+        let mut route = None;
+        let outcome = explain_port(port_config, &host, url, is_secure, &mut route);
+        let text = format!("port {port}{suffix}\n{outcome}");
+        routings.push(Routing { route, text });
     }
-    match text.is_empty() {
-        true => format!("nothing is served on port {port}: no Ingress or Gateway listener uses it\n"),
-        false => text,
+    if routings.is_empty() {
+        let text = format!("nothing is served on port {port}: no Ingress or Gateway listener uses it\n");
+        routings.push(Routing::without_route(text));
     }
+    routings
 }
 
-fn explain_port(port_config: &PortConfig, host: &str, url: &Uri, is_secure: bool) -> String {
+/// Sets `route` if a rule matches.
+fn explain_port(
+    port_config: &PortConfig,
+    host: &str,
+    url: &Uri,
+    is_secure: bool,
+    route: &mut Option<Arc<RouteOwner>>,
+) -> String {
     if let Some(stream) = &port_config.stream {
         return format!(
             "  {} forwards the connection\n{}",
@@ -118,6 +151,7 @@ fn explain_port(port_config: &PortConfig, host: &str, url: &Uri, is_secure: bool
             url.path()
         );
     };
+    *route = Some(rule.action.owner.clone());
     let table = port_config.ingress_table().filter(|_| handler == HostHandler::Ingress);
     let host_check = match table.and_then(|table| table.fallback_client_auth(host, rule)) {
         Some(Some(_)) => CHECKS_CERTIFICATE,

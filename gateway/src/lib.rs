@@ -226,9 +226,16 @@ async fn serve_explain(
     }
     let url = request.uri.query().and_then(|query| query.strip_prefix("url="));
     let parsed_url = url.and_then(|url| rules::url_decode(url).parse().ok());
-    let text = match parsed_url {
+    let routings = match parsed_url {
         Some(url) => explain::explain(&plan.load(), &url),
-        None => "expected ?url=https://shop.example.com/path\n".to_owned(),
+        None => vec![explain::Routing::without_route(
+            "expected a URL such as https://shop.example.com/path\n".into(),
+        )],
+    };
+    let text = if daemon::http::accept(&request.headers).starts_with("application/json") {
+        serde_json::Value::from_iter(routings.iter().map(explain::Routing::to_json)).to_string()
+    } else {
+        String::from_iter(routings.into_iter().map(|routing| routing.text))
     };
     Some(http::Response::new(text.into()))
 }

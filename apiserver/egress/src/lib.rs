@@ -209,6 +209,12 @@ impl Egress {
         EgressClient::new(base, self.connector(EgressRoute::Address(address), config))
     }
 
+    /// A client for a daemon of the cluster, whose certificate is checked for this address.
+    pub fn daemon(&self, address: SocketAddr, config: Arc<ClientConfig>) -> EgressClient {
+        let base = format!("https://{address}/").parse().unwrap_or_default();
+        EgressClient::new(base, self.connector(EgressRoute::Address(address), config))
+    }
+
     pub fn resolver(&self) -> &ServiceResolver {
         &self.resolver
     }

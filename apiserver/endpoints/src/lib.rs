@@ -5,6 +5,7 @@ pub mod aggregation;
 mod calls;
 pub mod console;
 mod expiring;
+pub mod explanations;
 pub mod flowcontrol;
 pub mod grpc;
 pub mod http;

@@ -294,7 +294,13 @@ const tests = {
     apply(object("v1", "Pod", "huge", template("huge", { resources: { requests: { cpu: "500" } } })));
     await eventually(() => assert.match(why("pod/huge"), /not scheduled: 0\/1.*no node has enough free cpu/s));
     kubectl("delete pod huge -n team");
-    assert.match(why("request", "http://web.team.example/"), /^Not checked: the gateway's routing.*Ingress team\/web has this host:\nNo problems found/s);
+    assert.match(why("request", "http://web.team.example/"), /^port 80.*Ingress team\/web, rule for/s);
+    const foreign = { rules: [{ host: "foreign.example", http: { paths: [{ path: "/", pathType: "Prefix", backend: { service: { name: "kubernetes", port: { number: 443 } } } }] } }] };
+    apply({ apiVersion: "networking.k8s.io/v1", kind: "Ingress", metadata: { namespace: "default", name: "foreign" }, spec: foreign });
+    const asAdministrator = () => execFileSync(process.env.KEELSON, ["why", "request", "http://foreign.example/"], { encoding: "utf8" });
+    await eventually(() => assert.match(asAdministrator(), /Ingress default\/foreign, rule for/));
+    assert.throws(() => why("request", "http://foreign.example/"), /no Ingress or route that you may read/);
+    kubectl("delete ingress foreign -n default");
   },
 
   async "a drain warns of pods whose volume is on the node"(page) {

@@ -177,8 +177,8 @@ fn use_kubeconfigs(cluster: &Cluster) {
     shell(cluster, "keelson user add root --role cluster-admin --cluster-wide").unwrap();
     wait_for(
         cluster,
-        "! keelson why request http://a/ --kubeconfig root.kubeconfig",
-        "tokens are never sent to nodes",
+        "keelson why pod stuck -n shop --kubeconfig root.kubeconfig",
+        "shop/stuck fits on 0 of 2 nodes",
     );
     assert_fails(
         cluster,

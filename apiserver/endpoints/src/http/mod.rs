@@ -43,6 +43,7 @@ mod watch;
 use crate::aggregation::Aggregator;
 use crate::aggregation::peers::PeerProxy;
 use crate::console::Console;
+use crate::explanations::Explanations;
 use crate::flowcontrol::FlowControl;
 use crate::grpc::GrpcServices;
 use crate::usage::UsageCollector;
@@ -79,6 +80,7 @@ pub struct ServerState {
     pub peers: PeerProxy,
     /// Connections to kubelets.
     pub nodes: logs::KubeletClients,
+    pub explanations: Explanations,
     /// Resource usage of nodes and pods.
     pub usage: UsageCollector,
     /// For the documents that verifiers of service-account tokens read.

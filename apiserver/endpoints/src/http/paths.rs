@@ -13,7 +13,7 @@ use types::text;
 
 use super::body::{JSON, Request, Response, TEXT, build_response, full};
 use super::negotiate::{PROTOBUF, ResponseFormat, SupportedFormats, is_served};
-use super::router::info;
+use super::router::{info, user};
 use super::{ServerState, openapi, render};
 use crate::aggregation::discovery as extensions;
 use crate::usage;
@@ -53,6 +53,14 @@ pub(crate) async fn handle(state: &Arc<ServerState>, request: &Request) -> Resul
             Ok(servers) => indented(&json!({"servers": servers})),
             Err(reason) => Ok(build_response(StatusCode::SERVICE_UNAVAILABLE, TEXT, full(reason))),
         },
+        ["keelson", "why", "pod"] => {
+            let verdicts = state.explanations.pod(state, &user(request), &info.query).await?;
+            Ok(plain(200, verdicts))
+        }
+        ["keelson", "why", "request"] => {
+            let routing = state.explanations.request(state, &user(request), &info.query).await?;
+            Ok(plain(200, routing))
+        }
         ["api" | "apis"] => groups(state, headers, parts[0] == "api"),
         ["api", version] => listed(headers, discovery::resources(&kinds(), "", version)),
         ["apis", group] => {

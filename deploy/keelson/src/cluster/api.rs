@@ -139,10 +139,6 @@ impl ApiClient {
         &self.servers
     }
 
-    pub fn has_certificate(&self) -> bool {
-        self.transport.has_certificate
-    }
-
     /// Uses the administrator credentials in `directory`.
     pub fn administrator(servers: Vec<String>, directory: &Path) -> Result<Self> {
         let read = |name: &str| {

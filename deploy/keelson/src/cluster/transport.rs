@@ -35,7 +35,6 @@ pub struct Transport {
     pub api_servers: HttpsConnector<HttpConnector>,
     /// Accepts any daemon of the cluster.
     pub daemons: HttpsConnector<HttpConnector>,
-    pub has_certificate: bool,
     pub config: kube::Config,
     authorization: Option<AuthLayer>,
     impersonation: ExtraHeadersLayer,
@@ -69,7 +68,6 @@ impl Transport {
             .transpose()
             .context("tls-server-name")?;
         Ok(Self {
-            has_certificate: daemon_tls.client_auth_cert_resolver.has_certs(),
             api_servers: connector(server_tls, server_name),
             daemons: connector(daemon_tls, None),
             authorization,

@@ -6,19 +6,14 @@ mod kinds;
 pub(super) mod problems;
 mod request;
 
-use std::net::SocketAddr;
-
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use hyper::Method;
+use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 
 use crate::cluster::api::{ApiClient, status_code};
 use crate::cluster::kubeconfig::KubeconfigFlags;
-use crate::cluster::nodes;
 use crate::system::{block_on, output};
 use kinds::ApiKind;
 
-const SCHEDULER_PORT: u16 = 10259;
 const MAX_EVENTS: usize = 5;
 
 #[derive(clap::Args)]
@@ -125,8 +120,8 @@ async fn is_confined(api: &ApiClient) -> bool {
 
 async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &str, pod: &Value) -> Result<String> {
     let state = if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
-        // A tenant may not ask the scheduler, and in a hardened cluster it listens on loopback.
-        match query_schedulers(api, namespace, name, pod).await {
+        // The verdicts name nodes, which a tenant may not list.
+        match read_explanation(api, &format!("pod?namespace={namespace}&name={name}")).await {
             Ok(verdicts) => return Ok(verdicts),
             Err(error) => format!(
                 "{}\nNot checked: each node's reason ({error:#})",
@@ -146,41 +141,11 @@ async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &st
     Ok(format!("{state}\n\n{}", problems::describe(api, &report).await))
 }
 
-/// Queries the scheduler on each control plane node; only the leader knows the pending pods.
-async fn query_schedulers(api: &ApiClient, namespace: &str, name: &str, pod: &Value) -> Result<String> {
-    let endpoints = api.get("/api/v1/namespaces/default/endpoints/kubernetes").await?;
-    let mut last_error = anyhow!("the cluster lists no control plane nodes");
-    for address in nodes::servers(&endpoints) {
-        match query_daemon(
-            api,
-            (address, SCHEDULER_PORT).into(),
-            &format!("/debug/pods/{namespace}/{name}"),
-        )
-        .await
-        {
-            Ok(verdicts) => return Ok(verdicts),
-            Err(error) if status_code(&error) == Some(404) => {
-                let scheduler = pod["spec"]["schedulerName"].as_str().unwrap_or_default();
-                last_error = anyhow!(
-                    "no scheduler has seen the pod yet; check that its scheduler {scheduler:?} is running and that it has no spec.schedulingGates"
-                );
-            }
-            Err(error) if status_code(&error).is_some() => {
-                return Err(error.context(format!("the scheduler at {address} returned an error")));
-            }
-            Err(error) => last_error = error.context(format!("cannot query the scheduler at {address}")),
-        }
-    }
-    Err(last_error)
-}
-
-async fn query_daemon(api: &ApiClient, address: SocketAddr, path: &str) -> Result<String> {
-    ensure!(
-        api.has_certificate(),
-        "this needs a kubeconfig with a client certificate, because tokens are never sent to nodes"
-    );
-    let body = api.at_daemon(address).send(Method::GET, path, &[], None).await?;
-    String::from_utf8(body.into()).context("the response is not valid UTF-8")
+/// The API server relays the explanations of the scheduler and the gateway.
+async fn read_explanation(api: &ApiClient, subject_and_query: &str) -> Result<String> {
+    let body = api.read(&format!("/keelson/why/{subject_and_query}")).await?;
+    let lines = Vec::from_iter(String::from_utf8_lossy(&body).lines().map(str::to_owned));
+    Ok(problems::printable(&lines))
 }
 
 /// The scheduler's summary, for a user who may not ask it about each node.

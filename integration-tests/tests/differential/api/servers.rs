@@ -98,9 +98,11 @@ impl Servers {
                 servers.send(&RestRequest::new("DELETE", class)).codes()[0] == 200
             });
         }
-        // Ours lets every user list the API servers, which would shift the rules in each SelfSubjectRulesReview.
-        let binding = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/keelson:api-server-discovery";
-        assert_eq!(servers.send(&RestRequest::new("DELETE", binding)).codes(), [200, 404]);
+        // Every user has these roles of ours, which would shift the rules in each SelfSubjectRulesReview.
+        for name in ["api-server-discovery", "explanations"] {
+            let binding = format!("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/keelson:{name}");
+            assert_eq!(servers.send(&RestRequest::new("DELETE", &binding)).codes(), [200, 404]);
+        }
         servers
     }
 

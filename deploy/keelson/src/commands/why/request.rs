@@ -1,17 +1,13 @@
 //! `keelson why request`: the gateway's routing decision, and the problems of the objects that name the host.
 
-use std::net::IpAddr;
-
-use anyhow::{Result, anyhow, bail};
+use anyhow::Result;
 use diagnosis::{Check, Scope};
 use hyper::Uri;
 use serde_json::Value;
 
-use super::{problems, query_daemon};
-use crate::cluster::api::{ApiClient, percent_encode, status_code};
-use crate::cluster::nodes;
+use super::{problems, read_explanation};
+use crate::cluster::api::{ApiClient, percent_encode};
 
-const GATEWAY_ADMIN_PORT: u16 = 10254;
 const ROUTE_KINDS: [(&str, &str, &str); 3] = [
     ("Ingress", "networking.k8s.io", "ingresses"),
     ("HTTPRoute", "gateway.networking.k8s.io", "httproutes"),
@@ -29,7 +25,7 @@ struct RouteName {
 
 /// Looks for routes in `namespace`, or in all namespaces if it is empty.
 pub async fn explain(api: &ApiClient, url: &str, namespace: &str) -> Result<String> {
-    let routing = query_gateways(api, url).await;
+    let routing = read_explanation(api, &format!("request?url={}", percent_encode(url))).await;
     let host = url
         .parse::<Uri>()
         .ok()
@@ -96,39 +92,6 @@ fn has_host(route: &Value, host: &str) -> bool {
         .chain(hostnames)
         .filter_map(Value::as_str);
     names.any(|name| name == host || name.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix)))
-}
-
-/// Queries the gateways in turn until one responds; all have the same routes.
-async fn query_gateways(api: &ApiClient, url: &str) -> Result<String> {
-    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases?labelSelector=keelson.dev/gateway=true";
-    let leases = api.get(leases).await?;
-    let holders = leases["items"].as_array().into_iter().flatten();
-    let holders = holders.filter_map(|lease| lease["spec"]["holderIdentity"].as_str());
-    let addresses = holders
-        .flat_map(|holder| holder.split(','))
-        .filter_map(|address| address.parse().ok());
-    let mut last_error = anyhow!("no gateway is running; check `systemctl status keelson-gateway` on a node");
-    // Certificates name the nodes' own addresses, which may differ from the published ones. A user who cannot list
-    // nodes can only try the published ones.
-    let published: Vec<IpAddr> = addresses.collect();
-    let nodes = if published.is_empty() {
-        Vec::new()
-    } else {
-        nodes::list(api).await.unwrap_or_default()
-    };
-    let own = nodes
-        .iter()
-        .map(|node| node.address)
-        .filter(|address| !published.contains(address));
-    for address in published.iter().copied().chain(own) {
-        let path = format!("/debug/request?url={}", percent_encode(url));
-        match query_daemon(api, (address, GATEWAY_ADMIN_PORT).into(), &path).await {
-            Ok(explanation) => return Ok(explanation),
-            Err(error) if status_code(&error).is_some() => bail!("the gateway at {address} returned an error: {error}"),
-            Err(error) => last_error = error.context(format!("cannot query the gateway at {address}")),
-        }
-    }
-    Err(last_error)
 }
 
 #[cfg(test)]
