@@ -126,18 +126,12 @@ async fn read(api: &ApiClient) -> Result<Value> {
 
 /// Whether a command is renewing the Lease. If its holder has died on another host, that takes the Lease's duration.
 pub async fn is_in_use(api: &ApiClient) -> Result<bool> {
-    let earlier = read(api).await?;
-    if running_holder(&earlier, &boot_prefix()?).is_none() {
-        return Ok(false);
+    let api = api.clone();
+    match wait_until_free(&move || Ok(api.clone()), &boot_prefix()?, Instant::now()).await {
+        Ok(_) => Ok(false),
+        Err(error) if error.is::<LeaseHeld>() => Ok(true),
+        Err(error) => Err(error),
     }
-    let deadline = Instant::now() + DURATION;
-    while Instant::now() < deadline {
-        tokio::time::sleep(RENEW_INTERVAL).await;
-        if read(api).await?["spec"] != earlier["spec"] {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// What precedes the PID in the annotation of a holder on this host.

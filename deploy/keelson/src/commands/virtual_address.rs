@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::cluster::load_balancing;
 use crate::node::maintenance::{self, Urgency};
 use crate::node::node_list::{NodeList, sync_node_list_or_warn};
-use crate::node::{CLUSTER_DIR, install, units};
+use crate::node::{CLUSTER_DIR, files, install, units};
 use crate::system::{block_on, output};
 
 /// How long to wait for a node to take over the new address.
@@ -38,7 +38,7 @@ pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
     // Update the certificate first, so that it is valid as soon as the address is reachable.
     let bundle = node_list.refresh()?;
     install::install_credentials(&bundle)?;
-    install::refresh(bundle)?;
+    files::set_up(&bundle.machine, files::applied()?)?;
     if units::have_stale_credentials(&["kube-apiserver"], &Path::new(install::CONFIG_DIR).join("pki")) {
         units::restart_one("kube-apiserver")?;
     }
