@@ -12,9 +12,10 @@ use x509_parser::pem::Pem;
 
 use crate::findings::Findings;
 use crate::json::{Json, listed};
+use crate::report::shortened;
 use crate::snapshot::{INGRESSES, NODES, WEBHOOKS};
 use crate::source::{CONCURRENCY, Collection, Reader};
-use crate::{Component, FixAction, Health, ObjectRef, Problem, Scope, is_plain_name};
+use crate::{Component, FixAction, Health, ObjectRef, Problem, ReadError, Scope, is_plain_name};
 
 const DAY: i64 = 86_400;
 /// Automatic renewal happens earlier than this.
@@ -164,11 +165,26 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
     let mut requests = Vec::new();
     for node in reader.list(NODES).await.unwrap_or_default() {
         if node.condition("Ready")["status"] == "True" && scope.contains(&ObjectRef::of(&node)) {
-            requests.push(kubelet(reader, node));
+            requests.push(async move {
+                let path = format!("/api/v1/nodes/{}/proxy/metrics", node.name());
+                let metrics = reader.proxied(&path, 5).await;
+                (node, metrics)
+            });
         }
     }
     let results: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
-    for KubeletCertificates { node, seconds, notice } in results.into_iter().flatten() {
+    for (node, metrics) in results {
+        let metrics = metrics.inspect_err(|error| {
+            reader.failed("node certificates", error);
+            // Other failures are those of the caller or the API server, not of this node.
+            if error.is_timeout() || matches!(error.code, 500 | 502 | 503) {
+                findings.add(unreachable_kubelet(&node, error));
+            }
+        });
+        let Some(KubeletCertificates { seconds, notice }) = metrics.ok().as_deref().and_then(kubelet_certificates)
+        else {
+            continue;
+        };
         findings
             .components
             .push(validity("certificates", seconds, notice, now).of(&node));
@@ -180,21 +196,25 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
     }
 }
 
+fn unreachable_kubelet(node: &Value, error: &ReadError) -> Problem {
+    Problem::warning(
+        ObjectRef::of(node),
+        "KubeletUnreachable",
+        "has a kubelet that the API server cannot reach",
+    )
+    .detail(format!("Logs, exec and metrics fail: {}", shortened(&error.message)))
+    .remedy("Run `keelson status` on the node, and check that port 10250 is open to the control-plane nodes.")
+    .fix(FixAction::Open)
+}
+
 /// A node's other certificates are renewed together with its kubelet's.
 struct KubeletCertificates {
-    node: Value,
     seconds: i64,
     /// With fewer seconds left, the renewal is late.
     notice: i64,
 }
 
-async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<KubeletCertificates> {
-    let metrics = reader
-        .proxied(&format!("/api/v1/nodes/{}/proxy/metrics", node.name()), 5)
-        .await;
-    let metrics = metrics
-        .inspect_err(|error| reader.failed("node certificates", error))
-        .ok()?;
+fn kubelet_certificates(metrics: &str) -> Option<KubeletCertificates> {
     let seconds = metrics.lines().filter_map(|line| {
         line.strip_prefix("kubelet_certificate_manager_")?
             .split_once("_ttl_seconds ")?
@@ -210,7 +230,7 @@ async fn kubelet(reader: &Reader<'_>, node: Value) -> Option<KubeletCertificates
         value.parse::<i64>().ok()
     });
     let notice = lifetimes.min().map_or(NOTICE, |lifetime| NOTICE.min(lifetime / 6));
-    Some(KubeletCertificates { node, seconds, notice })
+    Some(KubeletCertificates { seconds, notice })
 }
 
 async fn secrets(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, findings: &mut Findings) {
@@ -250,7 +270,7 @@ async fn secrets(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, finding
             // It may exist with another type.
             if !secret.name.is_empty() && is_plain_name(&secret.name) && seen.insert(secret.clone()) {
                 let lookup = match seen.len() - secrets.len() > MAX_SECRET_LOOKUPS {
-                    true => Err(crate::ReadError::other("too many are missing or have another type")),
+                    true => Err(ReadError::other("too many are missing or have another type")),
                     false => {
                         reader
                             .object(&format!(

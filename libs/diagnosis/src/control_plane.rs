@@ -8,7 +8,7 @@ use crate::findings::Findings;
 use crate::json::{Json, listed};
 use crate::snapshot::NODES;
 use crate::source::Reader;
-use crate::{Component, FixAction, Health, ObjectRef, Problem};
+use crate::{Component, FixAction, Health, ObjectRef, Problem, UnitState};
 
 const ELECTED_DAEMONS: [(&str, u16, &str); 2] = [
     ("kube-controller-manager", 10257, "ControllerManagerDown"),
@@ -102,29 +102,34 @@ async fn candidates(
     // If none responds, they listen on loopback, as in a hardened cluster.
     let is_exposed = results.iter().any(Result::is_ok);
     for (result, node) in results.iter().zip(nodes) {
-        let component = match result {
-            Ok(_) => Component::new(daemon, Health::Healthy, ""),
-            Err(error) if error.code == 500 || (is_exposed && error.is_connection_refused()) => {
-                findings.add(
-                    Problem::warning(
-                        ObjectRef::of(node),
-                        reason,
-                        format!("has a {daemon} that is not working"),
-                    )
-                    .detail(&error.message)
-                    .remedy(format!(
-                        "Run `systemctl status {daemon}` on the node. If it runs, a firewall may reject port {port}."
-                    ))
-                    .fix(FixAction::Open),
-                );
-                Component::new(daemon, Health::Failing, &error.message)
+        let state = UnitState::of(daemon, node);
+        let warning = |reason, summary: &str| {
+            Problem::warning(ObjectRef::of(node), reason, format!("has a {daemon} that {summary}"))
+                .remedy(format!("Run `systemctl status {daemon}` on the node."))
+        };
+        let problem = match result {
+            Err(error) if error.code == 500 => Some(warning(reason, "is not working").detail(&error.message)),
+            Err(_) if state == Some(UnitState::Stopped) => {
+                Some(warning(reason, "is not running").detail("The node reports that its unit is inactive."))
             }
-            Err(_) => Component::new(
+            Err(error) if state.is_none() && is_exposed && error.is_connection_refused() => Some(
+                warning("DaemonRefusesProbe", "refuses connections")
+                    .detail(format!("It is not running, or a firewall rejects port {port}.")),
+            ),
+            _ => None,
+        };
+        let component = match (&problem, result) {
+            (Some(problem), _) => Component::new(daemon, Health::Failing, &problem.detail),
+            (None, Ok(_)) => Component::new(daemon, Health::Healthy, ""),
+            (None, Err(_)) => Component::new(
                 daemon,
                 Health::Unknown,
                 format!("The API server cannot reach port {port}."),
             ),
         };
+        if let Some(problem) = problem {
+            findings.add(problem.fix(FixAction::Open));
+        }
         findings.components.push(component.of(node));
     }
 }

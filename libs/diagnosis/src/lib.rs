@@ -22,6 +22,7 @@ mod rules;
 mod selector;
 mod snapshot;
 mod source;
+mod unit_states;
 mod volumes;
 
 use jiff::Timestamp;
@@ -35,6 +36,7 @@ pub use selector::volume_fits_node;
 use snapshot::Snapshot;
 use source::Reader;
 pub use source::{Get, Permit, ReadError, Source};
+pub use unit_states::UnitState;
 pub use volumes::{VolumeStateLabel, VolumeSummary, VolumeUsage};
 
 const GATEWAY: &str = "keelson-gateway";

@@ -22,6 +22,7 @@ pub(crate) const TOO_LARGE: &str = "$tooLarge";
 /// Added to an object that was edited after its creation: the time of the last edit.
 pub(crate) const EDITED: &str = "$edited";
 const TIMEOUT: Duration = Duration::from_secs(20);
+const NO_RESPONSE: &str = "no response";
 /// How many requests of one diagnosis run at once.
 pub(crate) const CONCURRENCY: usize = 6;
 
@@ -46,6 +47,10 @@ impl ReadError {
             code: 0,
             message: message.to_string(),
         }
+    }
+
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.code == 0 && self.message.starts_with(NO_RESPONSE)
     }
 
     /// Whether the API server's proxy found no listener on the port.
@@ -187,7 +192,7 @@ impl<'a> Reader<'a> {
         let response = tokio::time::timeout(timeout, self.source.get(request)).await;
         response.unwrap_or_else(|_| {
             Err(ReadError::other(format!(
-                "no response in {} seconds",
+                "{NO_RESPONSE} in {} seconds",
                 timeout.as_secs()
             )))
         })

@@ -4,7 +4,7 @@
 //! if a rule of the ClusterRole names its digest. RBAC lets only those write a rule who hold its permission or may
 //! escalate, and only a wildcard grants this one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::Engine;
@@ -236,6 +236,9 @@ pub struct NodeReport {
     /// Its files that were edited by hand.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overrides: Vec<String>,
+    /// For the diagnosis.
+    #[serde(skip_deserializing)]
+    pub units: BTreeMap<String, diagnosis::UnitState>,
 }
 
 impl NodeReport {

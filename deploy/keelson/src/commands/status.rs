@@ -1,7 +1,7 @@
 //! `keelson status`: a one-screen summary of this node and its cluster.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use diagnosis::{Check, Health, Problem, Report, Scope};
@@ -33,18 +33,17 @@ const WARNING_SINCE_FLAG: &str = "--since=-1h";
 const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
 /// Kubelets renew every ten seconds by default.
 const LEASE_RENEWAL_WAIT: Duration = Duration::from_secs(12);
-/// After an API outage, a kubelet can renew its Lease this much earlier than kube-proxy, which then looks stopped.
-const HEARTBEAT_RECOVERY_WAIT: Duration = Duration::from_secs(20);
+/// How long a problem may take to pass by itself. After an API outage, a kubelet can renew its Lease earlier than the
+/// other daemons, which then look stopped. A kubelet that restarts is unreachable.
+const RECOVERY_WAIT: Duration = Duration::from_secs(20);
+const TRANSIENT: [&str; 3] = ["GatewayDown", "KubeProxyDown", "KubeletUnreachable"];
+/// In a large cluster, each diagnosis asks thousands of kubelets.
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Problems of the diagnosis that the sections on members, nodes and backups already show, from what this host knows.
 const REPORTED_ELSEWHERE: [&str; 3] = ["APIServerUnreachable", "NodeNotReady", "BackupsFailing"];
-/// Problems that are printed but not counted. From another node, they look like a gateway that was disabled, a firewall
-/// or an older kube-proxy. `keelson status` on their own node fails for a stopped unit.
-const INCONCLUSIVE: [&str; 4] = [
-    "ControllerManagerDown",
-    "GatewayDown",
-    "NoKubeProxyHeartbeat",
-    "SchedulerDown",
-];
+/// Problems that are printed but not counted. On a node whose agent does not report its units, they may be a disabled
+/// gateway, a firewall or an older kube-proxy. `keelson status` on that node fails for a stopped unit.
+const INCONCLUSIVE: [&str; 3] = ["DaemonRefusesProbe", "NoGatewayHeartbeat", "NoKubeProxyHeartbeat"];
 
 /// The prefix of the systemd status text of a daemon with a persistent failure.
 const FAILURE_STATUS_PREFIX: &str = "fails: ";
@@ -360,18 +359,26 @@ fn clock_skew_warning(lease: &Value, now: Timestamp) -> Option<String> {
     })
 }
 
-/// Reports the daemons and certificates of all nodes, and the datastore's usage. Workloads are not checked, so no
-/// tenant can fail it.
-async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize {
+/// The daemons and certificates of all nodes, and the datastore. Workloads are not checked, so no tenant can fail it.
+async fn diagnose_cluster(nodes: &NodeList) -> Result<Report> {
     let scope = Scope {
         namespace: "",
         checks: &[Check::Nodes, Check::ControlPlane, Check::ClusterCertificates],
         object: None,
     };
-    let diagnose = async || problems::diagnose(&nodes.api()?, &scope).await;
-    let is_proxy_down = |report: &Report| report.problems.iter().any(|problem| problem.reason == "KubeProxyDown");
-    let is_final = |result: &Result<Report>| !result.as_ref().is_ok_and(is_proxy_down);
-    let diagnosis = match super::check::poll(HEARTBEAT_RECOVERY_WAIT, diagnose, is_final).await {
+    let deadline = Instant::now() + RECOVERY_WAIT;
+    loop {
+        let report = problems::diagnose(&nodes.api()?, &scope).await?;
+        let may_recover = report.problems.iter().any(|found| TRANSIENT.contains(&found.reason));
+        if !may_recover || Instant::now() >= deadline {
+            return Ok(report);
+        }
+        tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
+    }
+}
+
+async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize {
+    let diagnosis = match diagnose_cluster(nodes).await {
         Ok(diagnosis) => diagnosis,
         Err(error) => {
             output::line(format_args!("\ndaemons of the other nodes: unknown: {error:#}"));
@@ -379,13 +386,11 @@ async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize 
         }
     };
     report::set("diagnosis", &diagnosis);
-    let node_without_gateway = (!gateway::is_enabled()).then_some(&*machine.name);
+    let has_gateway = gateway::is_enabled();
     let found: Vec<&Problem> = diagnosis
         .problems
         .iter()
-        .filter(|problem| is_news(problem.reason, &problem.object.name, node_without_gateway))
-        // This node's certificates have a section of their own.
-        .filter(|problem| problem.reason != "CertificateExpiry" || problem.object.name != machine.name)
+        .filter(|problem| is_news(problem.reason, problem.object.name == machine.name, has_gateway))
         .collect();
     let mut lines: Vec<String> = found
         .iter()
@@ -404,10 +409,14 @@ async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize 
     certain.count() + diagnosis.omitted
 }
 
-/// Whether no other section shows the problem. A gateway that is disabled on this node has left its Lease behind.
-fn is_news(reason: &str, object: &str, node_without_gateway: Option<&str>) -> bool {
-    let is_disabled = reason == "GatewayDown" && node_without_gateway == Some(object);
-    !is_disabled && !REPORTED_ELSEWHERE.contains(&reason)
+/// Whether no other section shows the problem.
+fn is_news(reason: &str, is_of_this_node: bool, has_gateway: bool) -> bool {
+    match reason {
+        "CertificateExpiry" => !is_of_this_node,
+        // A gateway that is disabled here has left its Lease behind.
+        "GatewayDown" | "NoGatewayHeartbeat" => !is_of_this_node || has_gateway,
+        _ => !REPORTED_ELSEWHERE.contains(&reason),
+    }
 }
 
 fn report_store_usage(diagnosis: &Report) {
@@ -535,15 +544,17 @@ mod tests {
     }
 
     #[test]
-    fn dead_daemon_is_shown_unless_it_was_disabled_here() {
-        for (reason, node_without_gateway, expected) in [
-            ("KubeProxyDown", Some("one"), true),
-            ("GatewayDown", None, true),
-            ("GatewayDown", Some("two"), true),
-            ("GatewayDown", Some("one"), false),
-            ("NodeNotReady", None, false),
+    fn problem_is_shown_unless_another_section_knows_better() {
+        for (reason, is_of_this_node, has_gateway, expected) in [
+            ("KubeProxyDown", true, false, true),
+            ("GatewayDown", true, true, true),
+            ("GatewayDown", false, false, true),
+            ("NoGatewayHeartbeat", true, false, false),
+            ("NodeNotReady", false, true, false),
+            ("CertificateExpiry", true, true, false),
+            ("CertificateExpiry", false, true, true),
         ] {
-            assert_eq!(is_news(reason, "one", node_without_gateway), expected, "{reason}");
+            assert_eq!(is_news(reason, is_of_this_node, has_gateway), expected, "{reason}");
         }
     }
 }

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::bundle::NodeDescription;
 use super::node_list::sync_node_list;
 use super::renewal::UrgentRenewals;
+use super::unit_monitor::UnitMonitor;
 use super::watches::Watches;
 use super::{CLUSTER_DIR, NodeList, api_servers, fencing, files, http_proxy, library_updates, services, this_node};
 use crate::cluster::api::is_not_found;
@@ -87,6 +88,7 @@ pub fn run() -> Result<()> {
     let mut next_pass = Instant::now();
     let mut logged = None;
     let mut renewals = UrgentRenewals::default();
+    let mut units = UnitMonitor::default();
     while std::env::current_exe().is_ok_and(|path| path.exists()) {
         if agent
             .watches
@@ -95,6 +97,14 @@ pub fn run() -> Result<()> {
             interval = MIN_RESYNC_INTERVAL;
         } else if Instant::now() < next_pass {
             continue;
+        }
+        let states = units.states(&agent.machine);
+        if states != agent.report.units {
+            agent.report.units = states;
+            agent.reported_at = None;
+            interval = MIN_RESYNC_INTERVAL;
+        } else if units.is_undecided() {
+            interval = MIN_RESYNC_INTERVAL;
         }
         let servers = api_servers::update(&agent.machine);
         let error = agent

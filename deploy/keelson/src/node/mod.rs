@@ -28,6 +28,7 @@ pub mod preflight;
 pub mod renewal;
 pub mod services;
 pub mod token_join;
+mod unit_monitor;
 pub mod units;
 mod watches;
 

@@ -9,7 +9,7 @@ use crate::findings::Findings;
 use crate::heartbeats::{Heartbeat, Heartbeats, has_proxy_heartbeat};
 use crate::json::{Json, listed};
 use crate::snapshot::Snapshot;
-use crate::{Component, FixAction, GATEWAY, Health, ObjectRef, Problem, Tally, Unchecked};
+use crate::{Component, FixAction, GATEWAY, Health, ObjectRef, Problem, Tally, Unchecked, UnitState};
 
 const PROXY: &str = "kube-proxy";
 const CONTROLLER: &str = "keelson.dev/gateway";
@@ -142,7 +142,18 @@ fn gateways(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Finding
 fn gateway(node: &Value, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Component, Option<Problem>) {
     let state = |health, detail: &str| (Component::new(GATEWAY, health, detail), None);
     let warning = |reason, summary: &str| Problem::warning(ObjectRef::of(node), reason, summary);
+    let unit = UnitState::of(GATEWAY, node);
+    let down = || {
+        warning("GatewayDown", "has a gateway that is not running")
+            .remedy("Run `systemctl status keelson-gateway` on the node.")
+    };
     let problem = match heartbeat {
+        Heartbeat::Missing | Heartbeat::Expired(_) if unit == Some(UnitState::Disabled) => {
+            return state(Health::Off, "It is disabled on this node.");
+        }
+        Heartbeat::Missing if unit == Some(UnitState::Stopped) && !cluster::is_down(node) => {
+            down().detail("It has never sent a heartbeat.")
+        }
         Heartbeat::Missing => return state(Health::Off, "It has never run on this node."),
         _ if cluster::is_down(node) => return state(Health::Unknown, "The node is not ready."),
         Heartbeat::Current(lease) => {
@@ -157,8 +168,11 @@ fn gateway(node: &Value, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Compon
         Heartbeat::Failing(text) => warning("GatewayFailing", "has a gateway that is failing")
             .detail(format!("Last reported: {text}"))
             .remedy("Run `journalctl -u keelson-gateway` on the node."),
-        Heartbeat::Expired(lease) => warning("GatewayDown", "has a gateway that is not running")
+        Heartbeat::Expired(lease) if unit.is_some() => down()
             .detail("Its heartbeat has stopped.")
+            .since(&lease["spec"]["renewTime"]),
+        Heartbeat::Expired(lease) => warning("NoGatewayHeartbeat", "has no heartbeat from its gateway")
+            .detail("It has failed or was disabled.")
             .since(&lease["spec"]["renewTime"])
             .remedy(format!(
                 "Run `systemctl status keelson-gateway` on the node. If you disabled it, run `kubectl delete lease -n kube-system {}`.",

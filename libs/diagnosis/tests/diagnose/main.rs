@@ -345,7 +345,7 @@ async fn dead_kube_proxy_shows_in_the_namespaces_of_its_pods() {
 async fn gateway_is_judged_by_its_heartbeat() {
     for (age, annotations, with_routes, alone) in [
         (5, json!({}), "", ""),
-        (90, json!({}), "NoGateway GatewayDown", "GatewayDown"),
+        (90, json!({}), "NoGateway NoGatewayHeartbeat", "NoGatewayHeartbeat"),
         (
             5,
             json!({"keelson.dev/problem": "plan: stuck"}),
@@ -366,6 +366,59 @@ async fn gateway_is_judged_by_its_heartbeat() {
         // The configuration turns the gateway off.
         cluster["ingressclasses"] = Value::Null;
         assert_eq!(outcome(Check::Nodes, cluster).await, "", "{age}");
+    }
+}
+
+fn unit_report(unit: &str, state: &str) -> Value {
+    json!({"keelson.dev/config": json!({"units": {unit: state}}).to_string()})
+}
+
+#[tokio::test]
+async fn node_tells_a_failed_gateway_from_a_disabled_one() {
+    for (age, state, expected) in [
+        (90, "running", "GatewayDown"),
+        (90, "stopped", "GatewayDown"),
+        (90, "disabled", ""),
+        (9000, "stopped", "GatewayDown"),
+        // The report is older than the heartbeat.
+        (5, "stopped", ""),
+    ] {
+        let mut cluster = with_daemons(json!([
+            lease("kube-proxy-one", 1, json!({})),
+            lease("keelson-gateway-one", age, json!({}))
+        ]));
+        cluster["nodes"][0]["metadata"]["annotations"] = unit_report("keelson-gateway", state);
+        assert_eq!(outcome(Check::Nodes, cluster).await, expected, "{age} {state}");
+    }
+}
+
+#[tokio::test]
+async fn node_tells_a_stopped_scheduler_from_a_closed_port() {
+    let refused = json!({"code": 503, "message": REFUSED});
+    for (probe, state, expected) in [
+        (refused.clone(), "stopped", "SchedulerDown"),
+        (refused, "running", ""),
+        (json!("ok"), "stopped", ""),
+    ] {
+        let mut node = node("True");
+        node["metadata"]["annotations"] = unit_report("kube-scheduler", state);
+        let cluster = json!({
+            "nodes": [node],
+            "kubernetes": {"spec": {"ports": [{"targetPort": 6443}]}},
+            "/api/v1/nodes/https:one:10259/proxy/healthz": probe,
+        });
+        assert_eq!(outcome(Check::ControlPlane, cluster).await, expected, "{state}");
+    }
+}
+
+#[tokio::test]
+async fn ready_node_with_an_unreachable_kubelet_is_a_problem() {
+    for (code, expected) in [
+        (500, "KubeletUnreachable ?node certificates"),
+        (403, "?node certificates"),
+    ] {
+        let cluster = json!({"nodes": [node("True")], "metrics": {"code": code}});
+        assert_eq!(outcome(Check::ClusterCertificates, cluster).await, expected);
     }
 }
 
@@ -391,7 +444,7 @@ async fn standby_scheduler_is_down_only_if_another_responds() {
     second["metadata"]["name"] = "two".into();
     let refused = json!({"code": 503, "message": REFUSED});
     for (first, expected, health) in [
-        (json!("ok"), "SchedulerDown", Health::Failing),
+        (json!("ok"), "DaemonRefusesProbe", Health::Failing),
         (refused.clone(), "", Health::Unknown),
     ] {
         let cluster = json!({
@@ -578,8 +631,8 @@ async fn node_cannot_acknowledge_its_own_problem() {
         lease("kube-proxy-one", 1, json!({})),
         lease("keelson-gateway-one", 90, json!({}))
     ]));
-    cluster["nodes"][0]["metadata"]["annotations"] = json!({"keelson.dev/acknowledged": "GatewayDown"});
-    assert_eq!(outcome(Check::Nodes, cluster).await, "GatewayDown");
+    cluster["nodes"][0]["metadata"]["annotations"] = json!({"keelson.dev/acknowledged": "NoGatewayHeartbeat"});
+    assert_eq!(outcome(Check::Nodes, cluster).await, "NoGatewayHeartbeat");
 }
 
 #[tokio::test]

@@ -1,0 +1,24 @@
+//! What a node's agent reports about its systemd units. It tells a failure from a disabled unit or a closed port.
+
+use serde_json::Value;
+
+use crate::json::Json;
+
+const ANNOTATION: &str = "keelson.dev/config";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum UnitState {
+    /// Also during a restart.
+    Running,
+    Stopped,
+    Disabled,
+}
+
+impl UnitState {
+    /// `None` if the node has no agent, or an older one.
+    pub(crate) fn of(unit: &str, node: &Value) -> Option<Self> {
+        let mut report: Value = serde_json::from_str(node["metadata"]["annotations"][ANNOTATION].text()).ok()?;
+        serde_json::from_value(report.get_mut("units")?.get_mut(unit)?.take()).ok()
+    }
+}
