@@ -14,14 +14,17 @@ use registry::Registry;
 
 use super::sample::{NodeUsage, StatsSummary};
 use crate::http::logs::{KubeletClients, node_address, node_error};
-use crate::http::upstream_kubelet;
+use crate::http::{ServerState, upstream_kubelet};
 
 const CACHE_TTL: Duration = Duration::from_secs(10);
 /// Minimum interval between two samples; shorter ones are noisy.
 const MIN_WINDOW: Duration = Duration::from_secs(2);
 /// Maximum interval between two samples; longer ones are stale.
 const MAX_WINDOW: Duration = Duration::from_mins(2);
-const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
+/// An overloaded node is slow, and autoscalers need its usage most.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request waits for a node's two samples. The scrape then goes on in the background.
+const MAX_WAIT: Duration = Duration::from_secs(5);
 const MAX_CONCURRENT_SCRAPES: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
@@ -61,68 +64,92 @@ impl NodeSamples {
         self.failed = None;
     }
 
+    fn recent_usage(&self, now: Instant) -> Option<Arc<NodeUsage>> {
+        let (sampled, _) = self.latest.as_ref()?;
+        self.usage
+            .clone()
+            .filter(|_| now.duration_since(*sampled) <= MAX_WINDOW)
+    }
+
     fn record_failure(&mut self, now: Instant) {
         (self.usage, self.failed) = (None, Some(now));
     }
 }
 
-/// Recently queried nodes. Concurrent requests for a node share one scrape.
+#[derive(Default)]
+struct NodeEntry {
+    samples: Mutex<NodeSamples>,
+    /// Concurrent requests for a node share one scrape.
+    scraping: tokio::sync::Mutex<()>,
+}
+
+/// Recently queried nodes.
 #[derive(Default)]
 pub struct UsageCollector {
-    nodes: Mutex<HashMap<String, (Instant, Arc<tokio::sync::Mutex<NodeSamples>>)>>,
+    nodes: Mutex<HashMap<String, (Instant, Arc<NodeEntry>)>>,
 }
 
 impl UsageCollector {
-    /// Usage by node. Nodes that do not respond are omitted.
-    pub(crate) async fn usage(
-        &self,
-        registry: &Registry,
-        connections: &KubeletClients,
-        nodes: Vec<String>,
-    ) -> HashMap<String, Arc<NodeUsage>> {
-        let scrape = stream::iter(nodes).map(|node| async move {
-            let usage = self.of_node(registry, connections, &node).await;
-            usage.map(|usage| (node, usage))
-        });
-        scrape
-            .buffer_unordered(MAX_CONCURRENT_SCRAPES)
-            .filter_map(std::future::ready)
-            .collect()
-            .await
-    }
-
-    fn samples_for(&self, node: &str, now: Instant) -> Arc<tokio::sync::Mutex<NodeSamples>> {
+    fn entry(&self, node: &str, now: Instant) -> Arc<NodeEntry> {
         let mut nodes = self.nodes.lock();
         if !nodes.contains_key(node) {
             // Evict idle nodes whenever a new one is added.
             nodes.retain(|_, (used, _)| now.duration_since(*used) < IDLE_TIMEOUT);
         }
-        let (used, samples) = nodes.entry(node.to_owned()).or_insert_with(|| (now, Arc::default()));
+        let (used, entry) = nodes.entry(node.to_owned()).or_insert_with(|| (now, Arc::default()));
         *used = now;
-        samples.clone()
+        entry.clone()
     }
+}
 
-    async fn of_node(&self, registry: &Registry, connections: &KubeletClients, node: &str) -> Option<Arc<NodeUsage>> {
-        let samples = self.samples_for(node, Instant::now());
-        let mut samples = samples.lock().await;
-        loop {
-            match samples.step(Instant::now()) {
-                ScrapeStep::Answer => return samples.usage.clone(),
-                ScrapeStep::Wait(time) => tokio::time::sleep(time).await,
-                ScrapeStep::Ask => match scrape(registry, connections, node).await {
-                    Ok(summary) => {
-                        samples.record_sample(summary, Instant::now());
-                        if samples.failure_latch.record_success() {
-                            tracing::info!(node, "the kubelet reports resource usage again");
-                        }
-                    }
-                    Err(error) => {
-                        samples.record_failure(Instant::now());
-                        if samples.failure_latch.record_failure() {
-                            tracing::warn!(node, %error, "cannot get resource usage from the kubelet: `kubectl top` omits the node until it responds");
-                        }
-                    }
-                },
+/// Usage by node. A slow node has its last usage, and one that does not respond is omitted.
+pub(super) async fn collect(state: &Arc<ServerState>, nodes: Vec<String>) -> HashMap<String, Arc<NodeUsage>> {
+    let requests = stream::iter(nodes).map(|node| async move {
+        let entry = state.usage.entry(&node, Instant::now());
+        let is_current = entry.samples.lock().step(Instant::now()) == ScrapeStep::Answer;
+        if !is_current {
+            let task = daemon::spawn(refresh(state.clone(), entry.clone(), node.clone()));
+            let _ = tokio::time::timeout(MAX_WAIT, task).await;
+        }
+        let usage = entry.samples.lock().recent_usage(Instant::now());
+        usage.map(|usage| (node, usage))
+    });
+    requests
+        .buffer_unordered(MAX_CONCURRENT_SCRAPES)
+        .filter_map(std::future::ready)
+        .collect()
+        .await
+}
+
+async fn refresh(state: Arc<ServerState>, entry: Arc<NodeEntry>, node: String) {
+    let Ok(_scraping) = tokio::time::timeout(MAX_WAIT, entry.scraping.lock()).await else {
+        return;
+    };
+    loop {
+        let step = entry.samples.lock().step(Instant::now());
+        match step {
+            ScrapeStep::Answer => return,
+            ScrapeStep::Wait(time) => tokio::time::sleep(time).await,
+            ScrapeStep::Ask => {
+                let outcome = scrape(&state.registry, &state.nodes, &node).await;
+                record(&mut entry.samples.lock(), &node, outcome);
+            }
+        }
+    }
+}
+
+fn record(samples: &mut NodeSamples, node: &str, outcome: Result<StatsSummary, Error>) {
+    match outcome {
+        Ok(summary) => {
+            samples.record_sample(summary, Instant::now());
+            if samples.failure_latch.record_success() {
+                tracing::info!(node, "the kubelet reports resource usage again");
+            }
+        }
+        Err(error) => {
+            samples.record_failure(Instant::now());
+            if samples.failure_latch.record_failure() {
+                tracing::warn!(node, %error, "cannot get resource usage from the kubelet: `kubectl top` omits the node until it responds");
             }
         }
     }
@@ -174,6 +201,9 @@ mod tests {
             (samples.step(at(11)), samples.step(at(12))),
             (ScrapeStep::Answer, ScrapeStep::Ask)
         );
+
+        // While a slow scrape runs, the last usage is served.
+        assert!(samples.recent_usage(at(40)).is_some() && samples.recent_usage(at(200)).is_none());
 
         samples.record_failure(at(12));
         assert_eq!(

@@ -6,6 +6,7 @@ pub(crate) mod documents;
 mod sample;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use api::codec::Encoding;
 use api::{Error, GroupResource};
@@ -60,7 +61,11 @@ pub(crate) fn is_metrics_request(state: &ServerState, attributes: &RequestAttrib
 /// # Errors
 ///
 /// 404 for other resources or missing data, 405 for verbs other than get and list, 400 for bad selectors.
-pub(crate) async fn handle(state: &ServerState, info: &RequestInfo, headers: &HeaderMap) -> Result<Response, Error> {
+pub(crate) async fn handle(
+    state: &Arc<ServerState>,
+    info: &RequestInfo,
+    headers: &HeaderMap,
+) -> Result<Response, Error> {
     let attributes = &info.attributes;
     let of_pods = attributes.resource == "pods";
     let is_served = (of_pods || attributes.resource == "nodes" && attributes.namespace.is_empty())
@@ -121,13 +126,13 @@ fn name(object: &[u8]) -> (&str, &str) {
     (wire::text(metadata, wire::NAMESPACE), wire::text(metadata, wire::NAME))
 }
 
-async fn node_metrics(state: &ServerState, nodes: ListPage) -> MetricsItems {
+async fn node_metrics(state: &Arc<ServerState>, nodes: ListPage) -> MetricsItems {
     let names = nodes
         .entries
         .iter()
         .map(|node| name(&node.value).1.to_owned())
         .collect();
-    let usage = state.usage.usage(&state.registry, &state.nodes, names).await;
+    let usage = collector::collect(state, names).await;
     let of_node = move |object: &[u8]| {
         let usage = usage.get(name(object).1)?.node.as_ref()?;
         let mut item = item("NodeMetrics", object, usage);
@@ -137,14 +142,14 @@ async fn node_metrics(state: &ServerState, nodes: ListPage) -> MetricsItems {
     Box::new(nodes.entries.into_iter().filter_map(move |node| of_node(&node.value)))
 }
 
-async fn pod_metrics(state: &ServerState, pods: ListPage) -> MetricsItems {
+async fn pod_metrics(state: &Arc<ServerState>, pods: ListPage) -> MetricsItems {
     let message = api::schema::for_kind("", "v1", "Pod");
     let Some(node) = message.and_then(|message| WirePath::resolve(message, "spec.nodeName")) else {
         return Box::new(std::iter::empty());
     };
     let nodes: BTreeSet<String> = pods.entries.iter().map(|pod| node.read(&pod.value)).collect();
     let nodes = nodes.into_iter().filter(|name| !name.is_empty()).collect();
-    let usage = state.usage.usage(&state.registry, &state.nodes, nodes).await;
+    let usage = collector::collect(state, nodes).await;
     let of_pod = move |object: &[u8]| {
         let (namespace, name) = name(object);
         let containers = usage.get(&node.read(object))?.pod(namespace, name)?;
