@@ -20,6 +20,7 @@ mod cluster;
 pub mod cluster_view;
 mod compression;
 pub mod config;
+mod connect_failures;
 mod costs;
 pub mod endpoints;
 mod explain;

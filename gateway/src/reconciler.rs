@@ -37,6 +37,8 @@ use crate::planner::{POOL_CONFIG_MAP, Planner, PlannerOutput};
 const DEBOUNCE: Duration = Duration::from_millis(10);
 /// How often idle backend connections are pruned.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// A node that reaches no pod must not report every Service at once.
+const MAX_BACKEND_EVENTS_PER_SWEEP: usize = 3;
 /// Events expire after an hour by default, and an Ingress has no conditions.
 const REJECTION_EVENT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// How long to wait for the initial lists before serving from the checkpoint.
@@ -180,6 +182,7 @@ impl GatewayReconciler {
 
     fn sweep(&self, is_checkpoint_stale: &AtomicBool) {
         self.planner.services.sweep();
+        self.report_unreachable_backends();
         // A hostname hold must expire even if kube-controller-manager is down.
         let expiry = self.planner.state.lock().tracker.next_expiry();
         if expiry.is_some_and(|end| end <= jiff::Timestamp::now()) {
@@ -188,6 +191,17 @@ impl GatewayReconciler {
         if is_checkpoint_stale.swap(false, Ordering::Relaxed) {
             self.metrics.retain_series(self.plan.load().actions());
             self.save_checkpoint();
+        }
+    }
+
+    /// Each gateway reports its own failures, because the cause may be its node's network.
+    fn report_unreachable_backends(&self) {
+        for (service, endpoint, error) in self.planner.services.take_failure_reports(MAX_BACKEND_EVENTS_PER_SWEEP) {
+            if let Some(service) = self.caches.services.get(&service) {
+                let message = format!("Cannot connect to {endpoint} from node {}: {error}", self.host);
+                self.events
+                    .event(&*service, EventType::Warning, "BackendUnreachable", message);
+            }
         }
     }
 

@@ -491,6 +491,8 @@ impl SocketContext {
                     Err(error) => {
                         tracing::debug!(%peer, %endpoint, %error, "cannot connect to the endpoint");
                         self.ejection.record_connect_failure(endpoint);
+                        slot.connect_failures
+                            .record(endpoint, &error, std::time::Instant::now());
                     }
                 }
             }

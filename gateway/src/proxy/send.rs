@@ -114,6 +114,9 @@ impl HttpProxy {
                     tracing::debug!(%endpoint, %error, "request to the endpoint failed");
                     if is_absent {
                         self.ejection.record_connect_failure(endpoint);
+                        service
+                            .connect_failures
+                            .record(endpoint, &error, std::time::Instant::now());
                     }
                     unsent
                 }

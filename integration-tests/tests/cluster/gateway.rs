@@ -73,6 +73,7 @@ pub fn ingress(cluster: &Cluster) {
         "shop.test:80",
         "lost.test:80",
         "other.test:80",
+        "closed.test:80",
     ];
     let names = names.map(|name| format!("{name}:{address}"));
     let ask = |url: &str| {
@@ -108,6 +109,14 @@ pub fn ingress(cluster: &Cluster) {
                 .ok_or_else(|| ask(url))
         });
     }
+    k("expose deployment web --name=closed --port=80 --target-port=81");
+    k("create ingress closed --rule=closed.test/*=closed:80");
+    poll("the gateway reports the port that stays closed", || {
+        let response = ask("http://closed.test/");
+        let events = k("get events --field-selector=reason=BackendUnreachable");
+        events.contains("service/closed").then_some(()).ok_or(response)
+    });
+    k("delete ingress,service closed");
     eventually("whoever made it hears of what is missing", || {
         k("get events").contains("gone: service not found")
     });

@@ -13,6 +13,7 @@ pub(crate) const INVOLVEMENT_STEPS: usize = 200;
 #[derive(Default)]
 pub(crate) struct Findings {
     problems: Vec<Problem>,
+    symptoms: Vec<Problem>,
     by_cause: HashMap<(ObjectRef, &'static str), usize>,
     /// The problems that an object causes or suffers from.
     by_object: HashMap<ObjectRef, BTreeSet<usize>>,
@@ -36,6 +37,7 @@ impl Findings {
     /// Problems that are added later are not charged. `finish` is applied to the others.
     pub fn without_incomplete(self, finish: impl Fn(Problem) -> Problem) -> Self {
         let mut complete = Self {
+            symptoms: self.symptoms.into_iter().map(&finish).collect(),
             tallies: self.tallies,
             components: self.components,
             unchecked: self.unchecked,
@@ -69,6 +71,14 @@ impl Findings {
         involved.iter().for_each(|object| self.involve(index, object));
     }
 
+    /// Adds a problem that is reported only if no other one involves its object.
+    pub fn add_symptom(&mut self, problem: Problem) {
+        let steps = INVOLVEMENT_STEPS * (1 + problem.affects.len());
+        if self.budgets.spend(&problem.object.namespace, steps) {
+            self.symptoms.push(problem);
+        }
+    }
+
     fn involve(&mut self, index: usize, object: &ObjectRef) {
         let is_new = self.by_object.entry(object.clone()).or_default().insert(index);
         self.budgets
@@ -99,7 +109,12 @@ impl Findings {
         !indexes.is_empty()
     }
 
-    pub fn into_report(self, scope: &Scope<'_>, mut unchecked: Vec<Unchecked>) -> Report {
+    pub fn into_report(mut self, scope: &Scope<'_>, mut unchecked: Vec<Unchecked>) -> Report {
+        for symptom in std::mem::take(&mut self.symptoms) {
+            if !self.involves(&symptom.object) {
+                self.add(symptom);
+            }
+        }
         let mut problems = self.problems;
         problems.retain(|problem| scope.covers(problem));
         let found = problems.len();

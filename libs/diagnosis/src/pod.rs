@@ -1,6 +1,7 @@
 //! The few fields that are kept of every pod. Only pods that may be unhealthy are parsed in full.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -85,9 +86,17 @@ pub(crate) struct Port {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Status {
     pub phase: String,
+    #[serde(rename = "podIPs")]
+    addresses: Vec<Address>,
     conditions: Vec<Condition>,
     container_statuses: Vec<ContainerStatus>,
     init_container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Address {
+    ip: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -128,6 +137,11 @@ impl Pod {
     /// Neither finished nor being deleted.
     pub fn is_active(&self) -> bool {
         self.metadata.deletion_timestamp.is_none() && !matches!(&*self.status.phase, "Succeeded" | "Failed")
+    }
+
+    pub fn has_address(&self, wanted: IpAddr) -> bool {
+        let mut addresses = self.status.addresses.iter();
+        addresses.any(|address| address.ip.parse() == Ok(wanted))
     }
 
     pub fn reference(&self) -> ObjectRef {

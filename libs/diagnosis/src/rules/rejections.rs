@@ -27,7 +27,7 @@ const REJECTIONS: [&str; 6] = [
     "InternalError",
 ];
 /// Other rules find these in the state, and so also see when they end.
-const SHOWN_BY_STATE: [&str; 2] = ["NoSuchBackend", "NoCertificate"];
+const SHOWN_BY_STATE: [&str; 3] = ["NoSuchBackend", "NoCertificate", super::services::BACKEND_UNREACHABLE];
 
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
     for object in KINDS.iter().flat_map(|kind| snapshot.all(kind)) {

@@ -1,6 +1,7 @@
 //! Whether a Service's traffic reaches a pod.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use serde_json::Value;
 
@@ -8,12 +9,15 @@ use super::network_policies::Policies;
 use super::routes::{Backends, RoutesByPort};
 use super::{PROGRESS_SECONDS, REACTION_SECONDS, daemons, workloads};
 use crate::findings::{Findings, INVOLVEMENT_STEPS};
-use crate::json::{Json, listed, listed_pairs};
+use crate::json::{Json, between, listed, listed_pairs};
 use crate::pod::Pod;
 use crate::ports::SuspectPort;
 use crate::snapshot::Snapshot;
 use crate::{FixAction, ObjectRef, Problem};
 
+pub(super) const BACKEND_UNREACHABLE: &str = "BackendUnreachable";
+/// A gateway repeats the event every 5 minutes.
+const MAX_UNREACHABLE_AGE_SECONDS: i64 = 6 * 60;
 /// How many pods of a Service are examined. Replicas are alike, and the work must not grow with Services × pods.
 const SAMPLE: usize = 20;
 /// Their usual servers log an HTTP request as an attack, or block its sender.
@@ -49,6 +53,26 @@ pub(super) fn has_no_endpoints(snapshot: &Snapshot, service: &Value) -> bool {
             .all(|endpoint| endpoint["conditions"]["ready"] == false)
 }
 
+/// A gateway's event counts while the pod that it names is still ready.
+fn unreachable_backend(snapshot: &Snapshot, service: &Value) -> Option<Problem> {
+    let has_selector = !service["spec"]["selector"].pairs().is_empty();
+    let is_ready = |endpoint: SocketAddr| {
+        !has_selector || selected(snapshot, service).any(|pod| pod.is_ready() && pod.has_address(endpoint.ip()))
+    };
+    let event = snapshot.warning(service, |event| {
+        let endpoint = between(&event.message, "connect to ", " ").and_then(|text| text.parse().ok());
+        event.reason == BACKEND_UNREACHABLE && event.age < MAX_UNREACHABLE_AGE_SECONDS && endpoint.is_some_and(is_ready)
+    })?;
+    let summary = "has an endpoint that a gateway cannot reach";
+    Some(
+        Problem::warning(ObjectRef::of(service), BACKEND_UNREACHABLE, summary)
+            .detail(&event.message)
+            .since(&event.last_timestamp)
+            .remedy("Check that the application listens on that port and that NetworkPolicies allow it. `keelson check` tests the network between the nodes.")
+            .fix(FixAction::Open),
+    )
+}
+
 pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Findings) -> Vec<SuspectPort> {
     let mut suspects = Vec::new();
     let mut policies = Policies::new(snapshot);
@@ -68,6 +92,9 @@ pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Fin
         let victims: Vec<ObjectRef> = routes.values().flatten().chain([&reference]).cloned().collect();
         let is_settled = snapshot.age(service) >= REACTION_SECONDS;
         let mut is_explained = false;
+        if let Some(problem) = unreachable_backend(snapshot, service) {
+            findings.add_symptom(problem.affecting(victims.iter().cloned()));
+        }
         if findings.has_reason(&reference, "Rejected") {
             findings.propagate(&reference, &victims);
         }

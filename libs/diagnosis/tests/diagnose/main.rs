@@ -417,7 +417,8 @@ async fn ready_node_with_an_unreachable_kubelet_is_a_problem() {
         (500, "KubeletUnreachable ?node certificates"),
         (403, "?node certificates"),
     ] {
-        let cluster = json!({"nodes": [node("True")], "metrics": {"code": code}});
+        let mut cluster = json!({"nodes": [node("True")], "metrics": {"code": code}});
+        cluster["nodes"][0]["status"]["addresses"] = json!([{"type": "InternalIP", "address": "10.0.0.1"}]);
         assert_eq!(outcome(Check::ClusterCertificates, cluster).await, expected);
     }
 }
@@ -473,6 +474,35 @@ async fn full_datastore_and_stopped_backups_are_problems() {
         );
         let cluster = json!({"metrics": metrics, "keelson-backups": {"data": {"taken": ago(backup_age)}}});
         assert_eq!(outcome(Check::ControlPlane, cluster).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn unreachable_backend_counts_while_its_pod_is_ready_and_no_cause_is_known() {
+    for (address, age, probe, expected) in [
+        ("10.0.0.5", 60, json!("ok"), "BackendUnreachable"),
+        ("10.0.0.6", 60, json!("ok"), ""),
+        ("10.0.0.5", 400, json!("ok"), ""),
+        (
+            "10.0.0.5",
+            60,
+            json!({"code": 503, "message": REFUSED}),
+            "ConnectionRefused",
+        ),
+    ] {
+        let mut cluster = routed(8080);
+        cluster["pods"][0]["status"]["podIPs"] = json!([{"ip": address}]);
+        cluster["services"][0]["metadata"]["uid"] = "2".into();
+        cluster["keelson-port-check"] = probe;
+        cluster["events"] = json!([{
+            "reportingComponent": "keelson-gateway",
+            "reason": "BackendUnreachable",
+            "message": "Cannot connect to 10.0.0.5:8080 from node one: timed out",
+            "lastTimestamp": ago(age),
+            "metadata": {"namespace": "shop"},
+            "involvedObject": {"uid": "2"},
+        }]);
+        assert_eq!(outcome(Check::Resources, cluster).await, expected, "{address} {age}");
     }
 }
 
