@@ -188,7 +188,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         ),
         auditor: config.audit.start(&outgoing, &metrics.registry, &shutdown)?,
         started: Arc::new(AtomicBool::new(false)),
-        health: health::checks(raft.clone(), &progress, kms),
+        health: health::with_daemon_checks(health::checks(raft.clone(), &progress, kms), &status),
         peers: peers::PeerProxy::new(&metrics.registry)?,
         metrics,
         flow: flow.clone(),

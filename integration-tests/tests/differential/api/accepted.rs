@@ -129,7 +129,9 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
             ("=/", Element(Ours, "body.paths[/apis/metrics.k8s.io]")),
             ("=/", Element(Ours, "body.paths[/apis/metrics.k8s.io/v1]")),
             ("=/", Element(Ours, "body.paths[/apis/metrics.k8s.io/v1beta1]")),
+            ("=/", Element(Ours, "body.paths[/readyz/certificates]")),
             ("=/", Element(Ours, "body.paths[/readyz/kms-providers]")),
+            ("=/", Element(Ours, "body.paths[/readyz/main-loop]")),
             (
                 "=/apis",
                 Leaf("body.groups[admissionregistration.k8s.io].versions[1].groupVersion"),
