@@ -418,7 +418,7 @@ const tests = {
       assert.match(await why("ing/web -n shop"), /^CRITICAL NoGateway/m);
       await visit(page, "system");
       await card(page, "Node node-1 has a kube-proxy that is not running").waitFor({ timeout: SLOW });
-      await card(page, "Node node-1 has a gateway that is not running").waitFor();
+      await card(page, "Node node-1 has no heartbeat from its gateway").waitFor();
       await check(page, "system-failing");
       assert.match(await why("node node-1"), /^kubelet +healthy\nkube-proxy +failing.*KubeProxyDown/s);
       assert.doesNotMatch(await why("cluster"), /Add a selector/);

@@ -177,7 +177,8 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
         let metrics = metrics.inspect_err(|error| {
             reader.failed("node certificates", error);
             // Other failures are those of the caller or the API server, not of this node.
-            if error.is_timeout() || matches!(error.code, 500 | 502 | 503) {
+            let has_address = !node["status"]["addresses"].items().is_empty();
+            if has_address && (error.is_timeout() || matches!(error.code, 500 | 502 | 503)) {
                 findings.add(unreachable_kubelet(&node, error));
             }
         });

@@ -108,11 +108,11 @@ async fn candidates(
                 .remedy(format!("Run `systemctl status {daemon}` on the node."))
         };
         let problem = match result {
-            Err(error) if error.code == 500 => Some(warning(reason, "is not working").detail(&error.message)),
+            Err(error) if error.code == 500 => Some(warning(reason, "fails its health check").detail(&error.message)),
             Err(_) if state == Some(UnitState::Stopped) => {
                 Some(warning(reason, "is not running").detail("The node reports that its unit is inactive."))
             }
-            Err(error) if state.is_none() && is_exposed && error.is_connection_refused() => Some(
+            Err(error) if is_exposed && error.is_connection_refused() => Some(
                 warning("DaemonRefusesProbe", "refuses connections")
                     .detail(format!("It is not running, or a firewall rejects port {port}.")),
             ),

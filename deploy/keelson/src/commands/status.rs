@@ -1,7 +1,7 @@
 //! `keelson status`: a one-screen summary of this node and its cluster.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use diagnosis::{Check, Health, Problem, Report, Scope};
@@ -34,11 +34,11 @@ const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
 /// Kubelets renew every ten seconds by default.
 const LEASE_RENEWAL_WAIT: Duration = Duration::from_secs(12);
 /// How long a problem may take to pass by itself. After an API outage, a kubelet can renew its Lease earlier than the
-/// other daemons, which then look stopped. A kubelet that restarts is unreachable.
+/// other daemons, which then look stopped. A node's report of a started unit takes a few seconds too.
 const RECOVERY_WAIT: Duration = Duration::from_secs(20);
-const TRANSIENT: [&str; 3] = ["GatewayDown", "KubeProxyDown", "KubeletUnreachable"];
-/// In a large cluster, each diagnosis asks thousands of kubelets.
-const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const TRANSIENT: [&str; 4] = ["ControllerManagerDown", "GatewayDown", "KubeProxyDown", "SchedulerDown"];
+/// A kubelet is unreachable while it restarts.
+const KUBELET_RESTART_WAIT: Duration = Duration::from_secs(5);
 /// Problems of the diagnosis that the sections on members, nodes and backups already show, from what this host knows.
 const REPORTED_ELSEWHERE: [&str; 3] = ["APIServerUnreachable", "NodeNotReady", "BackupsFailing"];
 /// Problems that are printed but not counted. On a node whose agent does not report its units, they may be a disabled
@@ -361,20 +361,28 @@ fn clock_skew_warning(lease: &Value, now: Timestamp) -> Option<String> {
 
 /// The daemons and certificates of all nodes, and the datastore. Workloads are not checked, so no tenant can fail it.
 async fn diagnose_cluster(nodes: &NodeList) -> Result<Report> {
-    let scope = Scope {
-        namespace: "",
-        checks: &[Check::Nodes, Check::ControlPlane, Check::ClusterCertificates],
-        object: None,
+    let diagnose = async |checks: &[Check]| {
+        let scope = Scope {
+            namespace: "",
+            checks,
+            object: None,
+        };
+        problems::diagnose(&nodes.api()?, &scope).await
     };
-    let deadline = Instant::now() + RECOVERY_WAIT;
-    loop {
-        let report = problems::diagnose(&nodes.api()?, &scope).await?;
-        let may_recover = report.problems.iter().any(|found| TRANSIENT.contains(&found.reason));
-        if !may_recover || Instant::now() >= deadline {
-            return Ok(report);
-        }
-        tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
+    let has = |report: &Report, reasons: &[&str]| report.problems.iter().any(|found| reasons.contains(&found.reason));
+    let all_checks = [Check::Nodes, Check::ControlPlane, Check::ClusterCertificates];
+    let report = diagnose(&all_checks).await?;
+    if has(&report, &TRANSIENT) {
+        // Without the certificates, for which every kubelet is asked.
+        let read = async || diagnose(&[Check::Nodes, Check::ControlPlane]).await;
+        let has_recovered = |result: &Result<Report>| !result.as_ref().is_ok_and(|report| has(report, &TRANSIENT));
+        super::check::poll(RECOVERY_WAIT, read, has_recovered).await?;
+    } else if has(&report, &["KubeletUnreachable"]) {
+        tokio::time::sleep(KUBELET_RESTART_WAIT).await;
+    } else {
+        return Ok(report);
     }
+    diagnose(&all_checks).await
 }
 
 async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize {

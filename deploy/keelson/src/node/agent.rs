@@ -1,10 +1,12 @@
 //! `keelson config agent`: keeps this node at the revision that the cluster has for it, and its list of API
 //! servers and short-lived certificates current.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use diagnosis::UnitState;
 use serde_json::json;
 
 use super::bundle::NodeDescription;
@@ -90,21 +92,16 @@ pub fn run() -> Result<()> {
     let mut renewals = UrgentRenewals::default();
     let mut units = UnitMonitor::default();
     while std::env::current_exe().is_ok_and(|path| path.exists()) {
-        if agent
+        let has_event = agent
             .watches
-            .wait(BINARY_CHECK_INTERVAL.min(next_pass - Instant::now()))
-        {
+            .wait(BINARY_CHECK_INTERVAL.min(next_pass - Instant::now()));
+        let is_due = has_event || Instant::now() >= next_pass;
+        // While a unit is inactive, both its failure and its recovery are reported without waiting for a pass.
+        let has_unit_changed = (is_due || units.has_inactive()) && agent.set_units(units.states(&agent.machine));
+        if has_event {
             interval = MIN_RESYNC_INTERVAL;
-        } else if Instant::now() < next_pass {
+        } else if !is_due && !has_unit_changed {
             continue;
-        }
-        let states = units.states(&agent.machine);
-        if states != agent.report.units {
-            agent.report.units = states;
-            agent.reported_at = None;
-            interval = MIN_RESYNC_INTERVAL;
-        } else if units.is_undecided() {
-            interval = MIN_RESYNC_INTERVAL;
         }
         let servers = api_servers::update(&agent.machine);
         let error = agent
@@ -147,6 +144,16 @@ struct Agent {
 }
 
 impl Agent {
+    /// Returns whether they have changed.
+    fn set_units(&mut self, states: BTreeMap<String, UnitState>) -> bool {
+        let has_changed = states != self.report.units;
+        if has_changed {
+            self.report.units = states;
+            self.reported_at = None;
+        }
+        has_changed
+    }
+
     fn step(&mut self) -> Result<()> {
         // Read each time, because certificates are renewed.
         let api = super::client_as("kubelet")?;

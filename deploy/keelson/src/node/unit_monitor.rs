@@ -31,10 +31,8 @@ impl UnitMonitor {
         states
     }
 
-    /// Whether a unit is inactive, but may still be restarting.
-    pub fn is_undecided(&self) -> bool {
-        let mut times = self.inactive_since.values();
-        times.any(|since| since.elapsed() <= RESTART_ALLOWANCE)
+    pub fn has_inactive(&self) -> bool {
+        !self.inactive_since.is_empty()
     }
 
     fn observe(&mut self, unit: &'static str, is_active: bool, is_disabled: bool, now: Instant) -> UnitState {

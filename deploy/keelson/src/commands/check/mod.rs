@@ -161,7 +161,7 @@ fn select_nodes(mut nodes: Vec<Value>, names: &[String]) -> Result<Vec<Value>> {
 }
 
 /// Returns the first state that is final, or the last one at the timeout.
-async fn poll<T>(timeout: Duration, read: impl AsyncFn() -> T, is_final: impl Fn(&T) -> bool) -> T {
+pub(super) async fn poll<T>(timeout: Duration, read: impl AsyncFn() -> T, is_final: impl Fn(&T) -> bool) -> T {
     let deadline = tokio::time::Instant::now() + timeout;
     loop {
         let started = tokio::time::Instant::now();
