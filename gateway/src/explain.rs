@@ -72,6 +72,7 @@ fn explain_port(
     route: &mut Option<Arc<RouteOwner>>,
 ) -> String {
     if let Some(stream) = &port_config.stream {
+        *route = Some(stream.owner.clone());
         return format!(
             "  {} forwards the connection\n{}",
             stream.owner,
@@ -95,6 +96,7 @@ fn explain_port(
         HostHandler::Ingress => {
             let table = port_config.ingress_table().filter(|_| is_secure);
             if let Some(HostHandshake::Passthrough(stream)) = table.and_then(|table| table.handshake(host)) {
+                *route = Some(stream.owner.clone());
                 return format!(
                     "  {} passes TLS through\n{}",
                     stream.owner,

@@ -1,4 +1,5 @@
-//! The scheduler's extra HTTP endpoint: `/debug/pods/NAMESPACE/NAME` explains why a pod is pending.
+//! The scheduler's extra HTTP endpoint: `/debug/pods/NAMESPACE/NAME` explains why a pod is pending, and
+//! `/debug/pod-summaries/NAMESPACE/NAME` does so without naming nodes.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -10,11 +11,17 @@ use http::StatusCode;
 use http::request::Parts;
 use tokio::sync::{mpsc, oneshot};
 
-const PODS: &str = "/debug/pods/";
+use crate::verdicts::Detail;
+
+const PATHS: [(&str, Detail); 2] = [
+    ("/debug/pods/", Detail::Nodes),
+    ("/debug/pod-summaries/", Detail::Counts),
+];
 
 #[derive(Debug)]
 pub(crate) struct DebugQuery {
     pub pod: ObjectKey,
+    pub detail: Detail,
     /// Receives `None` for an unknown pod.
     pub answer: oneshot::Sender<Option<String>>,
 }
@@ -37,13 +44,17 @@ pub(crate) async fn serve(
 }
 
 async fn answer(admin: &AdminServer, questions: &mpsc::Sender<DebugQuery>, request: &Parts) -> Option<AdminResponse> {
-    let pod = pod_of(request.uri.path())?;
+    let (pod, detail) = pod_of(request.uri.path())?;
     if let Err(refusal) = admin.authorize(request).await {
         return Some(refusal);
     }
     let (sender, receiver) = oneshot::channel();
     let unknown = format!("pod {pod} is not pending in this scheduler\n");
-    let question = DebugQuery { pod, answer: sender };
+    let question = DebugQuery {
+        pod,
+        detail,
+        answer: sender,
+    };
     // Fails only if the scheduler is shutting down or the queue is full.
     if questions.try_send(question).is_err() {
         return Some(text_response(StatusCode::SERVICE_UNAVAILABLE, "busy, try again\n"));
@@ -55,10 +66,13 @@ async fn answer(admin: &AdminServer, questions: &mpsc::Sender<DebugQuery>, reque
     })
 }
 
-fn pod_of(path: &str) -> Option<ObjectKey> {
-    let (namespace, name) = path.strip_prefix(PODS)?.split_once('/')?;
+fn pod_of(path: &str) -> Option<(ObjectKey, Detail)> {
+    let (rest, detail) = PATHS
+        .iter()
+        .find_map(|(prefix, detail)| Some((path.strip_prefix(prefix)?, *detail)))?;
+    let (namespace, name) = rest.split_once('/')?;
     let is_name = |part: &str| !part.is_empty() && !part.contains('/');
-    (is_name(namespace) && is_name(name)).then(|| ObjectKey::new(namespace, name))
+    (is_name(namespace) && is_name(name)).then(|| (ObjectKey::new(namespace, name), detail))
 }
 
 #[cfg(test)]
@@ -68,7 +82,14 @@ mod tests {
     #[test]
     fn only_pod_paths_are_parsed() {
         for (path, expected) in [
-            ("/debug/pods/team/web", Some(ObjectKey::new("team", "web"))),
+            (
+                "/debug/pods/team/web",
+                Some((ObjectKey::new("team", "web"), Detail::Nodes)),
+            ),
+            (
+                "/debug/pod-summaries/team/web",
+                Some((ObjectKey::new("team", "web"), Detail::Counts)),
+            ),
             ("/debug/pods/team", None),
             ("/debug/pods//web", None),
             ("/debug/pods/team/web/x", None),

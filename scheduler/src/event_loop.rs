@@ -248,5 +248,7 @@ impl SchedulerLoop {
 
 fn answer(scheduler: &mut Scheduler, question: DebugQuery) {
     // The client may have disconnected.
-    let _ = question.answer.send(scheduler.explain(&question.pod, Instant::now()));
+    let _ = question
+        .answer
+        .send(scheduler.explain(&question.pod, question.detail, Instant::now()));
 }

@@ -631,7 +631,7 @@ impl Scheduler {
         Some(found)
     }
 
-    fn describe(&mut self, key: &ObjectKey, now: Instant) -> Option<String> {
+    fn describe(&mut self, key: &ObjectKey, detail: verdicts::Detail, now: Instant) -> Option<String> {
         if let Some(queued) = self.queue.get(key).cloned() {
             let gates = queued.pod.gates();
             if !gates.is_empty() {
@@ -642,7 +642,7 @@ impl Scheduler {
             let profile = self.placers.profile_of(&queued.pod);
             let tries = queued.attempts;
             let seconds = (now - queued.since).as_secs();
-            let verdicts = verdicts::explain(&queued.pod, profile, &mut self.cluster);
+            let verdicts = verdicts::explain(&queued.pod, profile, &mut self.cluster, detail);
             let others = if self.extenders.iter().any(|it| it.is_interested(&queued.pod)) {
                 "\nExtenders also apply to this pod; see its events for their responses.\n"
             } else {

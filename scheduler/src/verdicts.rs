@@ -26,8 +26,21 @@ struct RejectionGroup<'a> {
     alone: Vec<&'a NodeInfo>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// Names nodes and their free resources.
+    Nodes,
+    /// For users who may not list nodes.
+    Counts,
+}
+
 /// Runs every filter on every node, including nodes that are already rejected.
-pub(crate) fn explain(pod: &Arc<PodInfo>, profile: &SchedulingProfile, cluster: &mut ClusterCache) -> String {
+pub(crate) fn explain(
+    pod: &Arc<PodInfo>,
+    profile: &SchedulingProfile,
+    cluster: &mut ClusterCache,
+    detail: Detail,
+) -> String {
     let queries = cluster.register_queries(pod);
     let cycle = CycleContext {
         pod,
@@ -36,12 +49,12 @@ pub(crate) fn explain(pod: &Arc<PodInfo>, profile: &SchedulingProfile, cluster: 
     };
     let explanation = match cluster.refusal(pod) {
         Some(why) => Err(why),
-        None => isolate(&pod.key, || explain_filters(cycle, profile)),
+        None => isolate(&pod.key, || explain_filters(cycle, profile, detail)),
     };
     explanation.unwrap_or_else(|why| format!("{} cannot run on any node: {why}\n", pod.key))
 }
 
-fn explain_filters(cycle: CycleContext<'_>, profile: &SchedulingProfile) -> String {
+fn explain_filters(cycle: CycleContext<'_>, profile: &SchedulingProfile, detail: Detail) -> String {
     let pod = cycle.pod;
     let nodes = cycle.cluster.nodes();
     let filters = profile.filters.iter();
@@ -99,6 +112,10 @@ fn explain_filters(cycle: CycleContext<'_>, profile: &SchedulingProfile) -> Stri
             group.alone.len(),
             group.plugin
         );
+        if detail == Detail::Counts {
+            let _ = writeln!(text, "{:>20}{}", "", group.remedy);
+            continue;
+        }
         let _ = writeln!(text, "{:>20}{}", "", names(&group.nodes));
         let nearest = if group.alone.is_empty() {
             &group.nodes
@@ -174,7 +191,12 @@ mod tests {
             cordoned.spec.get_or_insert_default().unschedulable = Some(true);
             cluster.put_node(Arc::new(cordoned));
         }
-        let text = explain(&pod("web").info(), &SchedulingProfile::default(), &mut cluster);
+        let text = explain(
+            &pod("web").info(),
+            &SchedulingProfile::default(),
+            &mut cluster,
+            Detail::Nodes,
+        );
         assert!(text.contains("2          1  node(s) were unschedulable"), "{text}");
         assert!(
             text.contains("1          0  node(s) had untolerated taint {team: red}"),
@@ -191,7 +213,12 @@ mod tests {
         }
         cluster.put_node(node("other").cpu("8").taint("team", "red", "NoSchedule").build());
         cluster.put_node(node("both").cpu("2").taint("team", "red", "NoSchedule").build());
-        let text = explain(&pod("web").cpu("4").info(), &SchedulingProfile::default(), &mut cluster);
+        let text = explain(
+            &pod("web").cpu("4").info(),
+            &SchedulingProfile::default(),
+            &mut cluster,
+            Detail::Nodes,
+        );
         let expected = "\
 default/web fits on 0 of 7 nodes.
 
@@ -204,5 +231,15 @@ default/web fits on 0 of 7 nodes.
                     Give the pod a toleration, or remove the taint from a node.
 ";
         assert_eq!(text, expected);
+        let counts = explain(
+            &pod("web").cpu("4").info(),
+            &SchedulingProfile::default(),
+            &mut cluster,
+            Detail::Counts,
+        );
+        assert!(
+            counts.contains("6          5  Insufficient cpu") && !counts.contains("small-"),
+            "{counts}"
+        );
     }
 }

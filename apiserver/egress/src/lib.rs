@@ -209,10 +209,16 @@ impl Egress {
         EgressClient::new(base, self.connector(EgressRoute::Address(address), config))
     }
 
-    /// A client for a daemon of the cluster, whose certificate is checked for this address.
-    pub fn daemon(&self, address: SocketAddr, config: Arc<ClientConfig>) -> EgressClient {
+    /// A client for a daemon beside an API server. The certificate is checked for this address.
+    pub fn control_plane_daemon(&self, address: SocketAddr, config: Arc<ClientConfig>) -> EgressClient {
         let base = format!("https://{address}/").parse().unwrap_or_default();
         EgressClient::new(base, self.connector(EgressRoute::Address(address), config))
+    }
+
+    /// A client for a daemon at an address that its node has reported, with the limits of [`Self::proxied`].
+    pub fn node_daemon(&self, address: SocketAddr, config: Arc<ClientConfig>) -> EgressClient {
+        let base = format!("https://{address}/").parse().unwrap_or_default();
+        EgressClient::new(base, self.connector(EgressRoute::Proxied, config))
     }
 
     pub fn resolver(&self) -> &ServiceResolver {

@@ -8,15 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use access::authz::APISERVERS;
-use api::Error;
+use api::{Error, GroupResource};
 use bytes::Bytes;
 use egress::tls::ClientConfig;
 use egress::{CallError, CallLimits, EgressClient};
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use http::{HeaderMap, HeaderValue, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use store::{ListQuery, ReadAt};
+use tokio::sync::OwnedSemaphorePermit;
 use types::access::{RequestAttributes, UserInfo};
 use types::errors::store_error;
 use types::field::text;
@@ -25,6 +27,7 @@ use types::objects::{decode, key};
 use crate::http::ServerState;
 use crate::http::logs::node_address;
 use crate::http::query::Query;
+use crate::tenant_turns::TenantTurns;
 
 const SCHEDULER_PORT: u16 = 10259;
 const GATEWAY_PORT: u16 = 10254;
@@ -33,10 +36,17 @@ const GATEWAY_LEASE_PREFIX: &str = "keelson-gateway-";
 /// All gateways have the same routes, so a few are enough.
 const MAX_GATEWAY_LEASES: usize = 50;
 const MAX_REMOTE_GATEWAYS: usize = 3;
+const MAX_URL_BYTES: usize = 8192;
+/// Between two requests of one user.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_TURN_WAIT: Duration = Duration::from_secs(5);
+const UNKNOWN_POD: &str = "no scheduler knows the pod";
 const LIMITS: CallLimits = CallLimits {
     time: Duration::from_secs(3),
     answer: 1 << 20,
 };
+
+type Answer = Result<Bytes, CallError>;
 
 /// What a gateway does with the request on one of its sockets.
 #[derive(Deserialize)]
@@ -58,6 +68,8 @@ impl Route {
             "Ingress" => ("networking.k8s.io", "v1", "ingresses"),
             "HTTPRoute" => ("gateway.networking.k8s.io", "v1", "httproutes"),
             "GRPCRoute" => ("gateway.networking.k8s.io", "v1", "grpcroutes"),
+            "TCPRoute" => ("gateway.networking.k8s.io", "v1", "tcproutes"),
+            "TLSRoute" => ("gateway.networking.k8s.io", "v1", "tlsroutes"),
             _ => return None,
         };
         Some(RequestAttributes::for_resource("get", resource).named(&self.namespace, &self.name))
@@ -66,66 +78,82 @@ impl Route {
 
 pub struct Explanations {
     tls: Arc<ClientConfig>,
+    turns: TenantTurns,
 }
 
 impl Explanations {
     /// `tls` has this server's client certificate and the cluster's CA.
     pub fn new(tls: Arc<ClientConfig>) -> Self {
-        Self { tls }
+        let turns = TenantTurns::default();
+        Self { tls, turns }
     }
 
-    /// Answers `?namespace=N&name=P` with the scheduler's verdicts. They name nodes and their taints, so the user must
-    /// be allowed to list nodes as well.
+    /// Answers `?namespace=N&name=P` with the scheduler's verdicts.
     pub(crate) async fn pod(&self, state: &ServerState, user: &UserInfo, query: &Query) -> Result<String, Error> {
         let (namespace, name) = (query.get("namespace"), query.get("name"));
-        if ![namespace, name]
-            .into_iter()
-            .all(|name| !name.is_empty() && diagnosis::is_plain_name(name))
-        {
+        let is_name = |text: &str| !text.is_empty() && diagnosis::is_plain_name(text);
+        if !is_name(namespace) || !is_name(name) {
             return Err(Error::bad_request("expected the namespace and name of a pod"));
         }
-        let path = format!("/debug/pods/{namespace}/{name}");
-        let is_from_peer = user.in_group(APISERVERS);
-        if !is_from_peer && !may_ask_daemon(state, user, &path).await {
-            let get_pod = RequestAttributes::for_resource("get", ("", "v1", "pods")).named(namespace, name);
-            state.registry.check_permission(user, &get_pod).await?;
-            let list_nodes = RequestAttributes::for_resource("list", ("", "v1", "nodes"));
-            state.registry.check_permission(user, &list_nodes).await?;
+        let scheduler_path = |names_nodes: bool| {
+            let endpoint = if names_nodes { "pods" } else { "pod-summaries" };
+            format!("/debug/{endpoint}/{namespace}/{name}")
+        };
+        // Another API server has authorized its user.
+        if user.in_group(APISERVERS) {
+            let path = scheduler_path(query.get("nodes") == "true");
+            return verdicts(self.ask_own_node(state, SCHEDULER_PORT, &path).await);
         }
-        let mut answers = vec![self.ask_own_node(state, SCHEDULER_PORT, &path).await];
+        let names_nodes = may_ask_daemon(state, user, &scheduler_path(true)).await
+            || authorize_pod(state, user, namespace, name).await?;
+        let _turn = self.wait_for_turn(user).await?;
+        let path = scheduler_path(names_nodes);
+        let own = self.ask_own_node(state, SCHEDULER_PORT, &path).await;
+        if own.is_ok() {
+            return verdicts(own);
+        }
         // Only the leader knows the pod, and it may run beside another API server.
-        if answers[0].is_err() && !is_from_peer {
-            let path = format!("/keelson/why/pod?namespace={namespace}&name={name}");
-            let members = (state.members)().unwrap_or_default();
-            let peers = members.iter().filter(|address| **address != state.address);
-            let peers = peers.filter_map(|address| address.parse().ok());
-            let requests = peers.map(|address| ask(state.outgoing.api_server(address, self.tls.clone()), &path));
-            answers.extend(join_all(requests).await);
-        }
-        match best_answer(answers) {
-            Ok(verdicts) => Ok(String::from_utf8_lossy(&verdicts).into_owned()),
-            Err(error) if is_not_found(&error) => Err(Error {
-                message: "no scheduler has seen the pod; check its schedulerName and schedulingGates".into(),
-                ..Error::no_such_path()
-            }),
-            Err(error) => Err(Error::service_unavailable(format!("no scheduler responds: {error}"))),
+        let peer_path = format!("/keelson/why/pod?namespace={namespace}&name={name}&nodes={names_nodes}");
+        let members = (state.members)().map_err(Error::service_unavailable)?;
+        let peers = members.iter().filter(|address| **address != state.address);
+        let requests = peers
+            .filter_map(|address| address.parse().ok())
+            .map(|peer| self.ask_peer(state, peer, &peer_path, &path));
+        verdicts(first_success(requests.collect(), own).await)
+    }
+
+    /// An API server of release 0.2.0 lacks `peer_path`, so its scheduler is asked directly.
+    async fn ask_peer(&self, state: &ServerState, peer: SocketAddr, peer_path: &str, path: &str) -> Answer {
+        match ask(state.outgoing.api_server(peer, self.tls.clone()), peer_path).await {
+            Err(CallError::Status {
+                code: 403 | 404,
+                message,
+            }) if !message.contains(UNKNOWN_POD) => {
+                let scheduler = SocketAddr::new(peer.ip(), SCHEDULER_PORT);
+                ask(state.outgoing.control_plane_daemon(scheduler, self.tls.clone()), path).await
+            }
+            answer => answer,
         }
     }
 
     /// Answers `?url=U` with a gateway's routing. A tenant gets only the parts about routes that they may read.
     pub(crate) async fn request(&self, state: &ServerState, user: &UserInfo, query: &Query) -> Result<String, Error> {
+        let url = query.get("url");
+        if url.len() > MAX_URL_BYTES {
+            return Err(Error::bad_request(format!(
+                "the URL is longer than {MAX_URL_BYTES} bytes"
+            )));
+        }
+        let _turn = self.wait_for_turn(user).await?;
         let sees_all = may_ask_daemon(state, user, GATEWAY_PATH).await;
-        let routings = match self.ask_gateways(state, query.get("url")).await? {
-            Ok(body) => parse_routings(&body),
-            Err(error) => {
-                let cause = if sees_all { format!(": {error}") } else { String::new() };
-                return Err(Error::service_unavailable(format!(
-                    "no gateway responds; check `systemctl status keelson-gateway` on a node{cause}"
-                )));
-            }
-        };
+        let body = self.ask_gateways(state, url).await?.map_err(|error| {
+            let cause = if sees_all { format!(" ({error})") } else { String::new() };
+            Error::service_unavailable(format!(
+                "no gateway responds{cause}; check `systemctl status keelson-gateway` on a node"
+            ))
+        })?;
         let mut visible = String::new();
-        for routing in routings {
+        for routing in parse_routings(&body) {
             let is_visible = match routing.route.as_ref().and_then(Route::read_attributes) {
                 _ if sees_all => true,
                 Some(route) => state.registry.check_permission(user, &route).await.is_ok(),
@@ -136,26 +164,38 @@ impl Explanations {
             }
         }
         if visible.is_empty() {
-            let why = "no Ingress or route that you may read matches this URL";
-            return Err(Error::forbidden(&api::GroupResource::new("", ""), "", why));
+            return Err(forbidden("no Ingress or route that you may read matches this URL"));
         }
         Ok(visible)
     }
 
-    async fn ask_gateways(&self, state: &ServerState, url: &str) -> Result<Result<Bytes, CallError>, Error> {
+    /// The scheduler and the gateway answer in the time that they have for their own work.
+    async fn wait_for_turn(&self, user: &UserInfo) -> Result<OwnedSemaphorePermit, Error> {
+        let turn = tokio::time::timeout(MAX_TURN_WAIT, self.turns.of(user, "").acquire_owned()).await;
+        let turn = turn.map_err(|_| Error::too_many_requests("too many explanations are requested", 1))?;
+        // Before the work, so that a client cannot skip it by disconnecting.
+        tokio::time::sleep(MIN_INTERVAL).await;
+        turn.map_err(Error::internal)
+    }
+
+    async fn ask_gateways(&self, state: &ServerState, url: &str) -> Result<Answer, Error> {
         let path = format!("{GATEWAY_PATH}?url={}", utf8_percent_encode(url, NON_ALPHANUMERIC));
         let own = self.ask_own_node(state, GATEWAY_PORT, &path).await;
         if own.is_ok() {
             return Ok(own);
         }
         let addresses = gateway_addresses(state).await?.into_iter();
-        let requests = addresses.map(|address| ask(state.outgoing.daemon(address, self.tls.clone()), &path));
-        Ok(best_answer(join_all(requests).await.into_iter().chain([own]).collect()))
+        let requests = addresses.map(|address| ask(state.outgoing.node_daemon(address, self.tls.clone()), &path));
+        Ok(first_success(requests.collect(), own).await)
     }
 
     /// The daemon may listen only on the node's address, or only on loopback.
-    async fn ask_own_node(&self, state: &ServerState, port: u16, path: &str) -> Result<Bytes, CallError> {
-        let client = |address| state.outgoing.daemon(SocketAddr::new(address, port), self.tls.clone());
+    async fn ask_own_node(&self, state: &ServerState, port: u16, path: &str) -> Answer {
+        let client = |address| {
+            state
+                .outgoing
+                .control_plane_daemon(SocketAddr::new(address, port), self.tls.clone())
+        };
         if let Ok(own) = state.address.parse::<SocketAddr>() {
             let answer = ask(client(own.ip()), path).await;
             if !matches!(answer, Err(CallError::Connect { .. })) {
@@ -166,7 +206,7 @@ impl Explanations {
     }
 }
 
-async fn ask(client: EgressClient, path: &str) -> Result<Bytes, CallError> {
+async fn ask(client: EgressClient, path: &str) -> Answer {
     let headers = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static("application/json, text/plain"))]);
     client.get(path, headers, LIMITS).await
 }
@@ -181,15 +221,48 @@ async fn may_ask_daemon(state: &ServerState, user: &UserInfo, path: &str) -> boo
     state.registry.check_permission(user, &attributes).await.is_ok()
 }
 
+/// Returns whether the user may learn the names of nodes.
+async fn authorize_pod(state: &ServerState, user: &UserInfo, namespace: &str, name: &str) -> Result<bool, Error> {
+    // Every node has its certificate, so it gets pods without their requests and constraints.
+    if user.name == "system:kube-proxy" {
+        return Err(forbidden("kube-proxy may not read the explanations of pods"));
+    }
+    let get_pod = RequestAttributes::for_resource("get", ("", "v1", "pods")).named(namespace, name);
+    state.registry.check_permission(user, &get_pod).await?;
+    let list_nodes = RequestAttributes::for_resource("list", ("", "v1", "nodes"));
+    Ok(state.registry.check_permission(user, &list_nodes).await.is_ok())
+}
+
+fn forbidden(why: &str) -> Error {
+    Error::forbidden(&GroupResource::new("", ""), "", why)
+}
+
+fn verdicts(answer: Answer) -> Result<String, Error> {
+    match answer {
+        Ok(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+        Err(error) if is_not_found(&error) => Err(Error {
+            message: format!("{UNKNOWN_POD}; check its schedulerName"),
+            ..Error::no_such_path()
+        }),
+        Err(error) => Err(Error::service_unavailable(format!("no scheduler responds: {error}"))),
+    }
+}
+
 fn is_not_found(error: &CallError) -> bool {
     matches!(error, CallError::Status { code: 404, .. })
 }
 
-/// A success, or else a failure that may hide the answer, before a 404 from a daemon that does not have it.
-fn best_answer(answers: Vec<Result<Bytes, CallError>>) -> Result<Bytes, CallError> {
-    let rank = |answer: &Result<Bytes, CallError>| answer.as_ref().err().map(is_not_found);
-    let best = answers.into_iter().min_by_key(rank);
-    best.unwrap_or_else(|| Err(CallError::Request("there is none to ask".into())))
+/// Without a success, a failure that may hide the answer says more than the 404 of a daemon that does not have it.
+async fn first_success(mut requests: FuturesUnordered<impl Future<Output = Answer>>, mut best: Answer) -> Answer {
+    while let Some(answer) = requests.next().await {
+        if answer.is_ok() {
+            return answer;
+        }
+        if best.as_ref().is_err_and(is_not_found) {
+            best = answer;
+        }
+    }
+    best
 }
 
 /// A gateway of release 0.2.0 sends only text, which names no route.
@@ -220,10 +293,7 @@ async fn gateway_addresses(state: &ServerState) -> Result<Vec<SocketAddr>, Error
         let node = text(lease, "/metadata/name").strip_prefix(GATEWAY_LEASE_PREFIX);
         let kubelet = node_address(&state.registry, node.unwrap_or_default()).await;
         let kubelet = kubelet.ok().and_then(|address| address.parse::<SocketAddr>().ok());
-        let address = kubelet
-            .map(|kubelet| kubelet.ip())
-            .filter(|ip| egress::is_proxyable(*ip));
-        addresses.extend(address.map(|ip| SocketAddr::new(ip, GATEWAY_PORT)));
+        addresses.extend(kubelet.map(|kubelet| SocketAddr::new(kubelet.ip(), GATEWAY_PORT)));
     }
     Ok(addresses)
 }
@@ -232,8 +302,8 @@ async fn gateway_addresses(state: &ServerState) -> Result<Vec<SocketAddr>, Error
 mod tests {
     use super::*;
 
-    #[test]
-    fn standby_schedulers_hide_neither_the_answer_nor_a_failure() {
+    #[tokio::test]
+    async fn standby_schedulers_hide_neither_the_answer_nor_a_failure() {
         let answer = |code: &u16| match *code {
             200 => Ok(Bytes::new()),
             code => Err(CallError::Status {
@@ -242,7 +312,8 @@ mod tests {
             }),
         };
         for (codes, expected) in [([404, 503, 200], "200"), ([404, 503, 404], "503"), ([404; 3], "404")] {
-            let best = best_answer(codes.iter().map(answer).collect());
+            let requests = codes[1..].iter().map(answer).map(std::future::ready);
+            let best = first_success(requests.collect(), answer(&codes[0])).await;
             assert_eq!(best.map_or_else(|error| error.to_string(), |_| "200".into()), expected);
         }
     }

@@ -12,4 +12,5 @@ pub mod http;
 mod proxy;
 mod series;
 mod streams;
+mod tenant_turns;
 pub mod usage;

@@ -292,7 +292,7 @@ const tests = {
 
     const why = (...words) => execFileSync(process.env.KEELSON, ["why", config, "--context=team", ...words], { encoding: "utf8" });
     apply(object("v1", "Pod", "huge", template("huge", { resources: { requests: { cpu: "500" } } })));
-    await eventually(() => assert.match(why("pod/huge"), /not scheduled: 0\/1.*no node has enough free cpu/s));
+    await eventually(() => assert.match(why("pod/huge"), /^team\/huge fits on 0 of 1 nodes(?!.*node-1).*Insufficient cpu/s));
     kubectl("delete pod huge -n team");
     assert.match(why("request", "http://web.team.example/"), /^port 80.*Ingress team\/web, rule for/s);
     const foreign = { rules: [{ host: "foreign.example", http: { paths: [{ path: "/", pathType: "Prefix", backend: { service: { name: "kubernetes", port: { number: 443 } } } }] } }] };

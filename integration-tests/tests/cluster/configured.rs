@@ -140,8 +140,17 @@ fn use_kubeconfigs(cluster: &Cluster) {
     wait_for(
         cluster,
         "keelson why pod stuck --kubeconfig jane.kubeconfig",
-        "not scheduled: 0/2 nodes",
+        "shop/stuck fits on 0 of 2 nodes",
     );
+    let verdicts = shell(cluster, "keelson why pod stuck --kubeconfig jane.kubeconfig").unwrap();
+    assert!(
+        !verdicts.contains("server"),
+        "a tenant learns a node's name: {verdicts}"
+    );
+    for user in ["jane", "system:kube-proxy"] {
+        let path = "/keelson/why/pod?namespace=default&name=stuck";
+        assert_fails(cluster, &format!("kubectl --as={user} get --raw '{path}'"), "Forbidden");
+    }
     wait_for(
         cluster,
         "keelson why cluster --kubeconfig jane.kubeconfig",
@@ -178,7 +187,7 @@ fn use_kubeconfigs(cluster: &Cluster) {
     wait_for(
         cluster,
         "keelson why pod stuck -n shop --kubeconfig root.kubeconfig",
-        "shop/stuck fits on 0 of 2 nodes",
+        "server",
     );
     assert_fails(
         cluster,

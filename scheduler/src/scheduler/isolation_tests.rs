@@ -223,7 +223,12 @@ fn panic_in_a_plugin_fails_only_its_pod() {
     add_node(&mut scheduler, "a", now);
     let faulty = pod("filter").info();
     assert!(schedule(&mut scheduler, faulty.clone(), now).contains("internal error"));
-    assert!(scheduler.explain(&faulty.key, now).unwrap().contains("internal error"));
+    assert!(
+        scheduler
+            .explain(&faulty.key, crate::verdicts::Detail::Nodes, now)
+            .unwrap()
+            .contains("internal error")
+    );
     assert!(schedule(&mut scheduler, pod("hint").info(), now).contains("rejected"));
     add_node(&mut scheduler, "b", now);
     assert_eq!(

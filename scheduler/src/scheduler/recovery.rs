@@ -12,6 +12,7 @@ use crate::cycle::FitError;
 use crate::isolate::isolate;
 use crate::pod::PodInfo;
 use crate::queue::QueuedPod;
+use crate::verdicts::Detail;
 
 impl Scheduler {
     pub fn handle_input(&mut self, input: SchedulerInput, now: Instant) {
@@ -42,8 +43,9 @@ impl Scheduler {
     }
 
     /// Explains why a pod is pending; `None` for an unknown pod.
-    pub(crate) fn explain(&mut self, key: &ObjectKey, now: Instant) -> Option<String> {
-        self.for_pod(key, |this| this.describe(key, now)).unwrap_or_else(Some)
+    pub(crate) fn explain(&mut self, key: &ObjectKey, detail: Detail, now: Instant) -> Option<String> {
+        self.for_pod(key, |this| this.describe(key, detail, now))
+            .unwrap_or_else(Some)
     }
 
     /// Runs a scheduling attempt. A panic makes the pod unschedulable.

@@ -224,7 +224,9 @@ fn foreign_gated_and_finished_pods_are_ignored() {
     assert!(scheduler.schedule_one(now).is_none());
     assert_eq!(scheduler.depth().gated, 1);
     assert_eq!(
-        scheduler.explain(&gated.key, now).as_deref(),
+        scheduler
+            .explain(&gated.key, crate::verdicts::Detail::Nodes, now)
+            .as_deref(),
         Some("default/gated is blocked by its scheduling gates: wait.\n")
     );
     scheduler.handle_input(
@@ -253,7 +255,9 @@ fn pod_is_not_attempted_before_its_claims_are_created() {
     scheduler.handle_input(SchedulerInput::Pod(Event::Added(waiting.clone())), now);
     assert!(scheduler.schedule_one(now).is_none());
     assert_eq!(scheduler.depth().gated, 1, "no failure is told, and no back-off begins");
-    let explanation = scheduler.explain(&waiting.key, now).unwrap();
+    let explanation = scheduler
+        .explain(&waiting.key, crate::verdicts::Detail::Nodes, now)
+        .unwrap();
     assert!(explanation.contains("resource claim gpu"), "{explanation}");
 }
 

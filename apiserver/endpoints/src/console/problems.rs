@@ -3,8 +3,7 @@
 //! Each read is a request by the caller that passes the rest of the stack: impersonation, fairness, authorization and
 //! audit.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::Error;
@@ -14,7 +13,6 @@ use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body_util::BodyExt;
 use jiff::Timestamp;
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use types::access::UserInfo;
 
@@ -23,6 +21,7 @@ use crate::http::body::{self, Request, RequestBody, Response, full};
 use crate::http::layer::Next;
 use crate::http::query::Query;
 use crate::http::{ServerState, guard, router};
+use crate::tenant_turns::TenantTurns;
 
 /// Not under `/console/`, which `keelson console` forwards with its certificate before anybody has logged in.
 pub(super) const PATH: &str = "/console-api/problems";
@@ -34,30 +33,15 @@ const MAX_DURATION: Duration = Duration::from_secs(60);
 pub(super) struct Diagnoses {
     running: Arc<Semaphore>,
     /// One permit for each tenant and check, so that no tenant takes all of `running`.
-    tenant_permits: Mutex<HashMap<(String, String), Weak<Semaphore>>>,
+    turns: TenantTurns,
 }
 
 impl Diagnoses {
     pub(super) fn new() -> Self {
         Self {
             running: Arc::new(Semaphore::new(MAX_RUNNING)),
-            tenant_permits: Mutex::default(),
+            turns: TenantTurns::default(),
         }
-    }
-
-    fn turn(&self, user: &UserInfo, check: &str) -> Arc<Semaphore> {
-        // A tenant can create any number of service accounts, so those of a namespace count as one user.
-        let account = user
-            .name
-            .rsplit_once(':')
-            .filter(|_| user.name.starts_with("system:serviceaccount:"));
-        let tenant = account.map_or(&*user.name, |(namespace, _)| namespace);
-        let mut turns = self.tenant_permits.lock();
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        let entry = turns.entry((tenant.into(), check.into())).or_default();
-        let turn = entry.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(1)));
-        *entry = Arc::downgrade(&turn);
-        turn
     }
 
     /// Handles an authenticated `GET PATH?check=C[&namespace=N][&kind=K&name=O]`.
@@ -78,7 +62,7 @@ impl Diagnoses {
         if !diagnosis::is_plain_name(scope.namespace) {
             return Err(Error::bad_request("namespace: invalid name"));
         }
-        let turn = self.turn(&user, query.get("check"));
+        let turn = self.turns.of(&user, query.get("check"));
         let permits = tokio::time::timeout(MAX_WAIT, async {
             (turn.acquire_owned().await, self.running.clone().acquire_owned().await)
         });

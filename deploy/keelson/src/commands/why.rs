@@ -6,8 +6,8 @@ mod kinds;
 pub(super) mod problems;
 mod request;
 
-use anyhow::{Result, bail, ensure};
-use serde_json::Value;
+use anyhow::{Result, anyhow, bail, ensure};
+use serde_json::{Value, json};
 
 use crate::cluster::api::{ApiClient, status_code};
 use crate::cluster::kubeconfig::KubeconfigFlags;
@@ -120,7 +120,6 @@ async fn is_confined(api: &ApiClient) -> bool {
 
 async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &str, pod: &Value) -> Result<String> {
     let state = if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
-        // The verdicts name nodes, which a tenant may not list.
         match read_explanation(api, &format!("pod?namespace={namespace}&name={name}")).await {
             Ok(verdicts) => return Ok(verdicts),
             Err(error) => format!(
@@ -130,9 +129,10 @@ async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &st
         }
     } else {
         let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
-        let events =
-            format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid={uid},type=Warning");
-        describe_scheduled_pod(pod, &api.get(&events).await?)
+        let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid={uid}");
+        let mut events = api.list(&path, "").await?;
+        events.retain(|event| event["type"] == "Warning" || event["reportingComponent"] == "kube-proxy");
+        describe_scheduled_pod(pod, &json!({"items": events}))
     };
     let report = problems::of_object(api, kind, namespace, name).await?;
     if report.problems.is_empty() {
@@ -143,12 +143,15 @@ async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &st
 
 /// The API server relays the explanations of the scheduler and the gateway.
 async fn read_explanation(api: &ApiClient, subject_and_query: &str) -> Result<String> {
-    let body = api.read(&format!("/keelson/why/{subject_and_query}")).await?;
+    let server = api.pinned("/api").await?;
+    let body = server.read(&format!("/keelson/why/{subject_and_query}")).await;
+    // An error can quote a node.
+    let body = body.map_err(|error| anyhow!("{}", problems::printable(&[format!("{error:#}")]).trim_end()))?;
     let lines = Vec::from_iter(String::from_utf8_lossy(&body).lines().map(str::to_owned));
     Ok(problems::printable(&lines))
 }
 
-/// The scheduler's summary, for a user who may not ask it about each node.
+/// The scheduler's summary, for when it cannot be asked.
 fn describe_unscheduled_pod(pod: &Value) -> String {
     let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
     let message = conditions
@@ -211,13 +214,12 @@ fn describe_scheduled_pod(pod: &Value, events: &Value) -> String {
             text(&event["message"])
         ));
     }
-    lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
+    let lines = Vec::from_iter(lines.iter().map(|line| line.trim_end().to_owned()));
+    problems::printable(&lines).trim_end().to_owned()
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

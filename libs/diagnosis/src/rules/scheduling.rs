@@ -94,7 +94,7 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
             .detail(message)
     };
     let details = format!(
-        "`keelson why pod {} -n {}` shows each node's reason.",
+        "`keelson why pod {} -n {}` shows how many nodes each reason rules out.",
         pod.name(),
         pod.namespace()
     );
