@@ -184,22 +184,15 @@ impl Machine {
         self.wait_for_init();
         poll(Instant::now() + BOOT_TIMEOUT, "the machine to have started", || {
             let state = self.try_run(["systemctl", "is-system-running"]);
-            ["running", "degraded"].contains(&String::from_utf8_lossy(&state.stdout).trim())
+            // nspawn mounts the cgroup v1 hierarchies read-only. Until that is undone, an enabled kubelet keeps
+            // restarting, and the boot may never finish.
+            let remount = "grep ' cgroup ro,' /proc/self/mounts | while read -r _ path _; do
+                mount -o remount,bind,rw $path || exit; done";
+            let state = String::from_utf8_lossy(&state.stdout);
+            let has_booted = ["running", "degraded"].contains(&state.trim());
+            let is_booting = state.trim() == "starting";
+            (is_booting || has_booted) && self.try_run(["sh", "-c", remount]).status.success() && has_booted
         });
-        // nspawn mounts the cgroup v1 hierarchies read-only, as it did before cgroup namespaces. All are mounted by
-        // now.
-        for line in self
-            .run(["cat", "/proc/self/mounts"])
-            .lines()
-            .filter(|line| line.contains(" cgroup ro,"))
-        {
-            self.run([
-                "mount",
-                "-o",
-                "remount,bind,rw",
-                line.split(' ').nth(1).expect("a mount point"),
-            ]);
-        }
     }
 
     /// Connects two hosts with a veth pair and gives each end a /24 address.

@@ -36,7 +36,7 @@ request_pages() {
 write_rows() {
     for ((number = 1; ; number++)); do
         sql "insert into history values ($number)" && echo $number >>rows
-        sleep 1
+        sleep 2
     done
 }
 
@@ -44,7 +44,7 @@ write_objects() {
     for ((number = 1; ; number++)); do
         kubectl --request-timeout=10s create --raw /api/v1/namespaces/history/configmaps -f - >/dev/null \
             <<<"{\"metadata\": {\"name\": \"$number\"}}" && echo $number >>objects
-        sleep 2
+        sleep 4
     done
 }
 
@@ -53,7 +53,7 @@ churn_namespaces() {
         kubectl --request-timeout=10s create namespace churn-$number
         kubectl --request-timeout=10s create service clusterip web --tcp=80 --namespace churn-$number
         kubectl --request-timeout=10s delete namespace churn-$number --wait=false
-        sleep 15
+        sleep 30
     done
 }
 

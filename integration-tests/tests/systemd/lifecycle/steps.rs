@@ -115,7 +115,7 @@ impl Run {
                 self.fleet.power_off(host);
             }
             Action::PowerOn(host) => self.rejoin(host, interruption),
-            Action::Check => command(self.fleet.control_plane(), "keelson check", interruption),
+            Action::Check => command(self.fleet.control_plane(), "keelson check --timeout 30", interruption),
         }
     }
 
