@@ -13,6 +13,8 @@ pub type HostId = usize;
 
 pub const FIRST_CONTROL_PLANE: HostId = 1;
 pub const FIRST_WORKER: HostId = 2;
+/// It is never rebooted or removed.
+pub const STEADY_WORKER: HostId = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
@@ -40,6 +42,8 @@ pub enum Action {
     FillDisk(HostId),
     StopDaemon(HostId, &'static str),
     PowerOff(HostId),
+    /// The steady worker's certificates expire while the API servers keep running.
+    RenewLate,
     /// Once the host's certificates have expired.
     PowerOn(HostId),
     Check,
@@ -81,6 +85,7 @@ enum Task {
     FillDisk,
     StopDaemon,
     LongOutage,
+    RenewLate,
     Check,
 }
 
@@ -131,7 +136,6 @@ pub fn draw(seed: u64, rounds: u64, only: &[&str]) -> Plan {
             planner.push(action);
         }
     }
-    // This steady worker is never rebooted or removed.
     planner.add(Role::Worker);
     planner.add(Role::ControlPlane);
     planner.add(Role::ControlPlane);
@@ -142,6 +146,8 @@ pub fn draw(seed: u64, rounds: u64, only: &[&str]) -> Plan {
         tasks.extend(during_outage.split_off(3));
         tasks.shuffle(&mut planner.rng);
         let is_kept = |task: &Task| only.is_empty() || only.contains(&format!("{task:?}").to_lowercase().as_str());
+        // It mostly waits, as the outage does.
+        during_outage.push(Task::RenewLate);
         during_outage.retain(is_kept);
         for task in tasks {
             if is_kept(&task) {
@@ -233,6 +239,7 @@ impl Planner {
             Task::Reboot => Action::Reboot(self.victim()),
             Task::CutPower => Action::CutPower(self.victim()),
             Task::FillDisk => Action::FillDisk(self.victim()),
+            Task::RenewLate => Action::RenewLate,
             Task::Check => Action::Check,
         };
         self.push(action);

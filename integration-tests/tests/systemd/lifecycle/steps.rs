@@ -1,11 +1,14 @@
 //! Carries out each step as the manual says.
 
+use std::process::Command;
 use std::time::Duration;
+
+use jiff::Timestamp;
 
 use super::clients::load_images;
 use super::fleet::{BUILDS, CERTIFICATE_LIFETIME, name};
 use super::invariants::STATUS_TIMEOUT;
-use super::plan::{Action, BadSetting, HostId, Role, Step};
+use super::plan::{Action, BadSetting, HostId, Role, STEADY_WORKER, Step};
 use super::{RECOVERY_TIMEOUT, Run, retry, wait_for};
 use crate::cluster_config::run;
 use crate::machine::Machine;
@@ -15,6 +18,8 @@ use crate::packages::check_daemons;
 const CLAIM: &str = "default/data-db-0";
 /// A renewal, or a command that was killed, may hold the rollout Lease for this long.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Ends before the API servers renew their certificates again.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether clients may see errors during the step.
 pub fn is_disruptive(action: Action) -> bool {
@@ -43,6 +48,18 @@ fn attempt(machine: &Machine, line: &str, interruption: Option<Duration>) -> Res
 fn command(machine: &Machine, line: &str, interruption: Option<Duration>) {
     let output = attempt(machine, line, interruption).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("$ {line}\n{output}");
+}
+
+fn expiry_of(certificate: &str) -> Timestamp {
+    let script = r#"openssl x509 -noout -enddate -dateopt iso_8601 <<<"$0" | cut -d= -f2"#;
+    let output = Command::new("bash").args(["-c", script, certificate]).output();
+    let output = output.expect("run openssl");
+    let time = String::from_utf8_lossy(&output.stdout).trim().parse();
+    time.unwrap_or_else(|error| panic!("{error}: {output:?}"))
+}
+
+fn sleep_until(time: Timestamp) {
+    std::thread::sleep(time.duration_since(Timestamp::now()).try_into().unwrap_or_default());
 }
 
 fn assert_status_fails(machine: &Machine) {
@@ -114,6 +131,7 @@ impl Run {
                 run(self.fleet.machine(host), "systemctl stop kube-proxy");
                 self.fleet.power_off(host);
             }
+            Action::RenewLate => self.renew_late(),
             Action::PowerOn(host) => self.rejoin(host, interruption),
             Action::Check => command(self.fleet.control_plane(), "keelson check --timeout 30", interruption),
         }
@@ -286,6 +304,39 @@ impl Run {
         let has_space = format!("! kubectl describe node {} | grep disk-pressure", name(host));
         wait_for(self.fleet.control_plane_besides(host), &has_space, RECOVERY_TIMEOUT);
         load_images(machine);
+    }
+
+    /// With equal lifetimes, the API servers' own renewals would close the worker's connections before they expire.
+    fn renew_late(&self) {
+        let worker = self.fleet.machine(STEADY_WORKER);
+        run(worker, "systemctl disable --now keelson-renew.timer");
+        let is_idle = "! systemctl is-active keelson-renew.service | grep activating";
+        wait_for(worker, is_idle, RECOVERY_TIMEOUT);
+        let expiry = expiry_of(&run(worker, "cat /etc/kubernetes/pki/kubelet-client.crt"));
+        sleep_until(expiry - CERTIFICATE_LIFETIME / 3);
+        for id in self.fleet.control_planes() {
+            command(self.fleet.machine(id), "keelson pki renew", None);
+        }
+        sleep_until(expiry - CERTIFICATE_LIFETIME / 6);
+        assert_status_fails(worker);
+        run(worker, "systemctl enable --now keelson-renew.timer");
+        sleep_until(expiry);
+        for (namespace, prefix) in [("kube-node-lease", ""), ("kube-system", "kube-proxy-")] {
+            let read = format!(
+                "kubectl get lease -n {namespace} {prefix}{} -o jsonpath={{.spec.renewTime}}",
+                name(STEADY_WORKER)
+            );
+            retry("a heartbeat with the new certificate", HEARTBEAT_TIMEOUT, || {
+                let renewed = typed(self.fleet.control_plane(), &read)?;
+                let is_later = renewed
+                    .trim()
+                    .parse()
+                    .is_ok_and(|time: Timestamp| time > expiry + Duration::from_secs(10));
+                is_later
+                    .then_some(())
+                    .ok_or(format!("{read}: {renewed}, but the old one expired at {expiry}"))
+            });
+        }
     }
 
     fn rejoin(&mut self, host: HostId, interruption: Option<Duration>) {
