@@ -21,6 +21,7 @@ use serde_json::Value;
 
 pub use super::transport::Body;
 use super::transport::{HttpClient, Transport, http_client};
+use crate::system::output;
 
 pub const JSON: &str = "application/json";
 /// Short, so that the next server is tried soon.
@@ -33,6 +34,9 @@ const PINNED_LIMITS: ResponseLimits = ResponseLimits {
     time: Duration::from_secs(60),
     size: 32 << 20,
 };
+/// A renewal or an upgrade restarts an API server within this time.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WATCH_DURATION: Duration = Duration::from_secs(600);
 
 pub enum ApiCredentials<'a> {
@@ -76,6 +80,7 @@ pub struct ApiClient {
     transport: Arc<Transport>,
     http: HttpClient,
     sends_token: bool,
+    waits_for_restart: bool,
     pub limits: ResponseLimits,
     /// The namespace of the kubeconfig's context.
     pub namespace: String,
@@ -128,6 +133,7 @@ impl ApiClient {
             http: http_client(&transport.api_servers, 0),
             transport: Arc::new(transport),
             sends_token: true,
+            waits_for_restart: false,
             limits: FAILOVER_LIMITS,
             namespace: Some(config.default_namespace)
                 .filter(|name| !name.is_empty())
@@ -188,10 +194,19 @@ impl ApiClient {
         Err(last)
     }
 
+    /// For a command that depends on one server, and does not hold the Lease that keeps it from restarting.
+    pub fn waiting_for_restarts(self) -> Self {
+        Self {
+            waits_for_restart: true,
+            ..self
+        }
+    }
+
     /// The same credentials for a single API server.
     pub fn at(&self, server: impl ToString) -> Self {
         Self {
             servers: vec![server.to_string()],
+            waits_for_restart: false,
             ..self.clone()
         }
     }
@@ -376,8 +391,30 @@ impl ApiClient {
         outcome.unwrap_or_else(|_| Err(anyhow!("no response within {:?}", self.limits.time)))
     }
 
-    /// Moves on from a server that does not respond, or responds with 503.
     async fn on_any_server<'a, T, F: Future<Output = Result<T>>>(
+        &'a self,
+        attempt: impl Fn(&'a str) -> F,
+    ) -> Result<T> {
+        let deadline = tokio::time::Instant::now() + RESTART_TIMEOUT;
+        let mut is_announced = false;
+        loop {
+            let outcome = self.try_each_server(&attempt).await;
+            let is_waiting = self.waits_for_restart && outcome.as_ref().is_err_and(is_restarting);
+            if !is_waiting || tokio::time::Instant::now() >= deadline {
+                return outcome;
+            }
+            if !std::mem::replace(&mut is_announced, true) {
+                output::note(format_args!(
+                    "waiting for the API server at {}",
+                    self.servers.join(", ")
+                ));
+            }
+            tokio::time::sleep(RESTART_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Moves on from a server that does not respond, or responds with 503.
+    async fn try_each_server<'a, T, F: Future<Output = Result<T>>>(
         &'a self,
         attempt: impl Fn(&'a str) -> F,
     ) -> Result<T> {
@@ -394,6 +431,14 @@ impl ApiClient {
         }
         Err(last)
     }
+}
+
+/// After these errors, the request was not carried out, so any request can be repeated.
+fn is_restarting(error: &anyhow::Error) -> bool {
+    let mut io_errors = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
+    let status = error.downcast_ref::<ApiStatusError>();
+    io_errors.any(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+        || status.is_some_and(|status| status.code == 503 && status.message == "the server is starting")
 }
 
 pub fn full_body(content: impl Into<Bytes>) -> Body {
@@ -438,6 +483,28 @@ fn status_error(code: u16, body: &[u8]) -> ApiStatusError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn restart_is_awaited_only_on_request_and_only_if_nothing_was_sent() {
+        let closed = std::net::TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
+        let api = ApiClient::unverified(&closed.to_string()).unwrap();
+        let refused = async || api.read("/").await.unwrap_err();
+        let starting = || status_error(503, br#"{"message": "the server is starting"}"#).into();
+        let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset).into();
+        let patient = api.clone().waiting_for_restarts();
+        for (client, errors, succeeds) in [
+            (&patient, vec![starting(), refused().await], true),
+            (&patient, vec![reset], false),
+            (&api, vec![refused().await], false),
+        ] {
+            let errors = std::cell::RefCell::new(errors);
+            let attempt = |_| std::future::ready(errors.borrow_mut().pop().map_or(Ok(()), Err));
+            assert_eq!(client.on_any_server(attempt).await.is_ok(), succeeds);
+        }
+    }
 
     #[test]
     fn certificate_errors_include_advice() {

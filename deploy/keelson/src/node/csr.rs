@@ -60,7 +60,7 @@ pub async fn node_credentials(
     servers: &[String],
 ) -> Result<BTreeMap<String, Vec<u8>>> {
     let caller = ApiCredentials::Certificate(&client.certificate, &client.key);
-    let api = ApiClient::new(servers.to_vec(), authority, &caller)?;
+    let api = ApiClient::new(servers.to_vec(), authority, &caller)?.waiting_for_restarts();
     let name = machine.name.as_str();
     let serving = CsrParams {
         signer: "kubernetes.io/kubelet-serving",

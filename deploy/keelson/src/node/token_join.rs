@@ -65,7 +65,8 @@ impl JoiningNode<'_> {
             vec![server.clone()],
             &authority,
             &ApiCredentials::Token(&self.token.bearer()),
-        )?;
+        )?
+        .waiting_for_restarts();
         // The pinned CA only authenticates the server; during a rotation, a second CA does the signing.
         let authority = ca_rotation::published_ca_bundle(&api)
             .await
@@ -84,7 +85,7 @@ impl JoiningNode<'_> {
             let servers = servers(&server, &nodes);
             let as_node = ApiCredentials::Certificate(&client.certificate, &client.key);
             let revision = fetch_revision(
-                &ApiClient::new(servers.clone(), &authority, &as_node)?,
+                &ApiClient::new(servers.clone(), &authority, &as_node)?.waiting_for_restarts(),
                 &machine.name,
                 address,
             )
@@ -109,13 +110,13 @@ impl JoiningNode<'_> {
         node_list.set_virtual_address(load_balancing::api_address(&api).await?)?;
         // Issues the administrator certificate needed to read the configuration.
         node_list.add(&name, address, true)?;
-        let revision = fetch_revision(&node_list.api()?.at(server), &name, address).await?;
+        let revision = fetch_revision(&node_list.api()?.at(server).waiting_for_restarts(), &name, address).await?;
         node_list.configure(&revision.clone().unwrap_or_default().config)?;
         let bundle = JoinBundle {
             revision,
             ..node_list.add(&name, address, true)?
         };
-        removal::unblock_registration(&node_list.api()?, &name).await?;
+        removal::unblock_registration(&node_list.api()?.waiting_for_restarts(), &name).await?;
         Ok(bundle)
     }
 }
@@ -159,7 +160,7 @@ async fn request_client_certificate(api: &ApiClient, name: &str, own: Option<&st
 
 /// Fetches the server's CA and verifies its fingerprint.
 async fn fetch_ca(server: &str, fingerprint: &str) -> Result<String> {
-    let (api, start) = (ApiClient::unverified(server)?, Instant::now());
+    let (api, start) = (ApiClient::unverified(server)?.waiting_for_restarts(), Instant::now());
     loop {
         let error = match ca_rotation::published_ca_bundle(&api).await {
             Ok(shown) => return select_by_fingerprint(&shown, fingerprint),

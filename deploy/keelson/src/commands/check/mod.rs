@@ -81,7 +81,7 @@ pub fn run(arguments: &CheckArguments) -> Result<()> {
 }
 
 async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Result<()> {
-    let api = api.pinned("/api").await?;
+    let api = api.pinned("/api").await?.waiting_for_restarts();
     let nodes = api.list("/api/v1/nodes", "").await?;
     let cluster_size = nodes.len();
     let nodes = select_nodes(nodes, &arguments.nodes)?;
