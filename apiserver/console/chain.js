@@ -115,7 +115,9 @@ function hopsOf({ route, namespace, service: name, port }, { service, slices = [
     ? [each(endpoints.slice(0, MAX_PODS), pod), endpoints.length > MAX_PODS && note(`and ${endpoints.length - MAX_PODS} more`)]
     : "None";
   const refuses = find(/^ConnectionRefused/, "Service", name).some((problem) => typeof own.targetPort === "string" || isAboutPort(problem));
-  const fault = blocked ? `Blocked by NetworkPolicy ${blocked.object.name}` : !ready.length ? "No pod is ready" : refuses && "Connection refused";
+  const unreachable = route && find(/^BackendUnreachable/, "Service", name).length > 0 && "A gateway cannot connect";
+  const failure = refuses ? "Connection refused" : unreachable;
+  const fault = blocked ? `Blocked by NetworkPolicy ${blocked.object.name}` : !ready.length ? "No pod is ready" : failure;
   // Only the pods behind a selector and a route are tested.
   return [...hops, { kind: "Pod", content, fault, isUnknown: !route || !service.spec.selector }];
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -15,7 +16,11 @@ const REPEAT_INTERVAL: Duration = Duration::from_mins(5);
 const MAX_TRACKED_ENDPOINTS: usize = 16;
 
 #[derive(Debug, Default)]
-pub(crate) struct ConnectFailures(Mutex<State>);
+pub(crate) struct ConnectFailures {
+    state: Mutex<State>,
+    /// It is usually false, which requests can see without taking the lock.
+    has_streaks: AtomicBool,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -32,7 +37,8 @@ struct Streak {
 
 impl ConnectFailures {
     pub(crate) fn record(&self, endpoint: SocketAddr, error: &dyn Display, now: Instant) {
-        let streaks = &mut self.0.lock().streaks;
+        let streaks = &mut self.state.lock().streaks;
+        self.has_streaks.store(true, Ordering::Relaxed);
         streaks.retain(|_, streak| now - streak.last < MAX_GAP);
         if let Some(streak) = streaks.get_mut(&endpoint) {
             streak.last = now;
@@ -46,13 +52,20 @@ impl ConnectFailures {
         }
     }
 
+    pub(crate) fn record_success(&self, endpoint: SocketAddr) {
+        if self.has_streaks.load(Ordering::Relaxed) {
+            self.state.lock().streaks.remove(&endpoint);
+        }
+    }
+
     /// One of the `ready` endpoints that keeps failing, with its first error, unless one was reported recently.
     pub(crate) fn take_report(&self, ready: &[SocketAddr], now: Instant) -> Option<(SocketAddr, String)> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         // A pod that was unready in between starts again.
         state
             .streaks
             .retain(|endpoint, streak| now - streak.last < MAX_GAP && ready.contains(endpoint));
+        self.has_streaks.store(!state.streaks.is_empty(), Ordering::Relaxed);
         if state.reported_at.is_some_and(|time| now - time < REPEAT_INTERVAL) {
             return None;
         }
@@ -67,6 +80,16 @@ impl ConnectFailures {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn success_ends_a_streak() {
+        let endpoint: SocketAddr = "10.0.0.1:80".parse().unwrap();
+        let (failures, start) = (ConnectFailures::default(), Instant::now());
+        failures.record(endpoint, &"refused", start);
+        failures.record_success(endpoint);
+        failures.record(endpoint, &"refused", start + MIN_DURATION);
+        assert_eq!(failures.take_report(&[endpoint], start + MIN_DURATION), None);
+    }
 
     #[test]
     fn only_a_lasting_failure_of_a_ready_endpoint_is_reported() {

@@ -478,6 +478,7 @@ impl SocketContext {
             for endpoint in endpoints.choose(&self.ejection, usize::MAX) {
                 match slot.pool.connect(endpoint, is_sealed).await {
                     Ok(mut service) => {
+                        slot.connect_failures.record_success(endpoint);
                         if let Some(version) = endpoints
                             .proxy_protocol
                             .or(streams.sends_proxy_protocol.then_some(ProxyProtocolVersion::V1))

@@ -99,6 +99,7 @@ impl HttpProxy {
                     let status = response.status();
                     let is_error = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
                     self.ejection.record_response(endpoint, is_error);
+                    service.connect_failures.record_success(endpoint);
                     if !next_retry.is_some_and(|retry| retry.codes.contains(&status.as_u16())) {
                         return Ok(response);
                     }
