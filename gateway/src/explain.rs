@@ -38,7 +38,11 @@ impl Routing {
 pub(crate) fn explain(plan: &RoutingPlan, url: &Uri) -> Vec<Routing> {
     let is_secure = url.scheme_str() == Some("https");
     let port = url.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
-    let host = url.host().unwrap_or_default().to_ascii_lowercase();
+    let host = url
+        .host()
+        .unwrap_or_default()
+        .trim_end_matches('.')
+        .to_ascii_lowercase();
     let port_configs = plan
         .port_configs
         .iter()

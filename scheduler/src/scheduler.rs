@@ -648,9 +648,12 @@ impl Scheduler {
             } else {
                 ""
             };
-            return Some(format!(
-                "{verdicts}{others}\nScheduling attempts: {tries} in {seconds} s.\n"
-            ));
+            // A standby scheduler makes none.
+            let attempts = match tries {
+                0 => String::new(),
+                _ => format!("\nScheduling attempts: {tries} in {seconds} s.\n"),
+            };
+            return Some(format!("{verdicts}{others}{attempts}"));
         }
         if self.consultation.as_ref().is_some_and(|it| it.queued.pod.key == *key) {
             return Some(format!("{key} is waiting for the scheduler's extenders.\n"));

@@ -7,7 +7,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use access::authz::APISERVERS;
 use api::{Error, GroupResource};
 use bytes::Bytes;
 use egress::tls::ClientConfig;
@@ -40,7 +39,6 @@ const MAX_URL_BYTES: usize = 8192;
 /// Between two requests of one user.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_TURN_WAIT: Duration = Duration::from_secs(5);
-const UNKNOWN_POD: &str = "no scheduler knows the pod";
 const LIMITS: CallLimits = CallLimits {
     time: Duration::from_secs(3),
     answer: 1 << 20,
@@ -99,40 +97,27 @@ impl Explanations {
             let endpoint = if names_nodes { "pods" } else { "pod-summaries" };
             format!("/debug/{endpoint}/{namespace}/{name}")
         };
-        // Another API server has authorized its user.
-        if user.in_group(APISERVERS) {
-            let path = scheduler_path(query.get("nodes") == "true");
-            return verdicts(self.ask_own_node(state, SCHEDULER_PORT, &path).await);
-        }
         let names_nodes = may_ask_daemon(state, user, &scheduler_path(true)).await
             || authorize_pod(state, user, namespace, name).await?;
         let _turn = self.wait_for_turn(user).await?;
         let path = scheduler_path(names_nodes);
-        let own = self.ask_own_node(state, SCHEDULER_PORT, &path).await;
-        if own.is_ok() {
-            return verdicts(own);
+        // Standby schedulers know the pending pods too.
+        let mut answer = self.ask_own_node(state, SCHEDULER_PORT, &path).await;
+        if answer.is_err() {
+            let members = (state.members)().unwrap_or_default();
+            let peers = members.iter().filter(|address| **address != state.address);
+            let requests = peers
+                .filter_map(|address| address.parse().ok())
+                .map(|peer: SocketAddr| {
+                    let scheduler = SocketAddr::new(peer.ip(), SCHEDULER_PORT);
+                    ask(state.outgoing.control_plane_daemon(scheduler, self.tls.clone()), &path)
+                });
+            answer = first_success(requests.collect(), answer).await;
         }
-        // Only the leader knows the pod, and it may run beside another API server.
-        let peer_path = format!("/keelson/why/pod?namespace={namespace}&name={name}&nodes={names_nodes}");
-        let members = (state.members)().map_err(Error::service_unavailable)?;
-        let peers = members.iter().filter(|address| **address != state.address);
-        let requests = peers
-            .filter_map(|address| address.parse().ok())
-            .map(|peer| self.ask_peer(state, peer, &peer_path, &path));
-        verdicts(first_success(requests.collect(), own).await)
-    }
-
-    /// An API server of release 0.2.0 lacks `peer_path`, so its scheduler is asked directly.
-    async fn ask_peer(&self, state: &ServerState, peer: SocketAddr, peer_path: &str, path: &str) -> Answer {
-        match ask(state.outgoing.api_server(peer, self.tls.clone()), peer_path).await {
-            Err(CallError::Status {
-                code: 403 | 404,
-                message,
-            }) if !message.contains(UNKNOWN_POD) => {
-                let scheduler = SocketAddr::new(peer.ip(), SCHEDULER_PORT);
-                ask(state.outgoing.control_plane_daemon(scheduler, self.tls.clone()), path).await
-            }
-            answer => answer,
+        match answer {
+            Ok(verdicts) => Ok(String::from_utf8_lossy(&verdicts).into_owned()),
+            Err(error) if is_not_found(&error) => Err(not_found("no scheduler knows the pod; check its schedulerName")),
+            Err(error) => Err(unavailable("kube-scheduler", names_nodes.then_some(&error))),
         }
     }
 
@@ -146,12 +131,8 @@ impl Explanations {
         }
         let _turn = self.wait_for_turn(user).await?;
         let sees_all = may_ask_daemon(state, user, GATEWAY_PATH).await;
-        let body = self.ask_gateways(state, url).await?.map_err(|error| {
-            let cause = if sees_all { format!(" ({error})") } else { String::new() };
-            Error::service_unavailable(format!(
-                "no gateway responds{cause}; check `systemctl status keelson-gateway` on a node"
-            ))
-        })?;
+        let answer = self.ask_gateways(state, url).await?;
+        let body = answer.map_err(|error| unavailable("keelson-gateway", sees_all.then_some(&error)))?;
         let mut visible = String::new();
         for routing in parse_routings(&body) {
             let is_visible = match routing.route.as_ref().and_then(Route::read_attributes) {
@@ -164,7 +145,7 @@ impl Explanations {
             }
         }
         if visible.is_empty() {
-            return Err(forbidden("no Ingress or route that you may read matches this URL"));
+            return Err(not_found("no Ingress or route that you may read matches this URL"));
         }
         Ok(visible)
     }
@@ -196,13 +177,11 @@ impl Explanations {
                 .outgoing
                 .control_plane_daemon(SocketAddr::new(address, port), self.tls.clone())
         };
-        if let Ok(own) = state.address.parse::<SocketAddr>() {
-            let answer = ask(client(own.ip()), path).await;
-            if !matches!(answer, Err(CallError::Connect { .. })) {
-                return answer;
-            }
+        let local = ask(client(Ipv4Addr::LOCALHOST.into()), path).await;
+        match (local, state.address.parse::<SocketAddr>()) {
+            (Err(CallError::Connect { .. }), Ok(own)) => ask(client(own.ip()), path).await,
+            (local, _) => local,
         }
-        ask(client(Ipv4Addr::LOCALHOST.into()), path).await
     }
 }
 
@@ -225,7 +204,8 @@ async fn may_ask_daemon(state: &ServerState, user: &UserInfo, path: &str) -> boo
 async fn authorize_pod(state: &ServerState, user: &UserInfo, namespace: &str, name: &str) -> Result<bool, Error> {
     // Every node has its certificate, so it gets pods without their requests and constraints.
     if user.name == "system:kube-proxy" {
-        return Err(forbidden("kube-proxy may not read the explanations of pods"));
+        let why = "kube-proxy may not read the explanations of pods";
+        return Err(Error::forbidden(&GroupResource::new("", ""), "", why));
     }
     let get_pod = RequestAttributes::for_resource("get", ("", "v1", "pods")).named(namespace, name);
     state.registry.check_permission(user, &get_pod).await?;
@@ -233,32 +213,30 @@ async fn authorize_pod(state: &ServerState, user: &UserInfo, namespace: &str, na
     Ok(state.registry.check_permission(user, &list_nodes).await.is_ok())
 }
 
-fn forbidden(why: &str) -> Error {
-    Error::forbidden(&GroupResource::new("", ""), "", why)
+fn not_found(message: &str) -> Error {
+    Error {
+        message: message.into(),
+        ..Error::no_such_path()
+    }
 }
 
-fn verdicts(answer: Answer) -> Result<String, Error> {
-    match answer {
-        Ok(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
-        Err(error) if is_not_found(&error) => Err(Error {
-            message: format!("{UNKNOWN_POD}; check its schedulerName"),
-            ..Error::no_such_path()
-        }),
-        Err(error) => Err(Error::service_unavailable(format!("no scheduler responds: {error}"))),
-    }
+/// The cause has the address of a node, so tenants do not get it.
+fn unavailable(daemon: &str, cause: Option<&CallError>) -> Error {
+    let cause = cause.map(|error| format!(" ({error})")).unwrap_or_default();
+    Error::service_unavailable(format!("no {daemon} responds{cause}; run `keelson status`"))
 }
 
 fn is_not_found(error: &CallError) -> bool {
     matches!(error, CallError::Status { code: 404, .. })
 }
 
-/// Without a success, a failure that may hide the answer says more than the 404 of a daemon that does not have it.
+/// Without a success, the 404 of a daemon that responds says more than the failure of another.
 async fn first_success(mut requests: FuturesUnordered<impl Future<Output = Answer>>, mut best: Answer) -> Answer {
     while let Some(answer) = requests.next().await {
         if answer.is_ok() {
             return answer;
         }
-        if best.as_ref().is_err_and(is_not_found) {
+        if answer.as_ref().is_err_and(is_not_found) {
             best = answer;
         }
     }
@@ -303,7 +281,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn standby_schedulers_hide_neither_the_answer_nor_a_failure() {
+    async fn daemon_that_is_down_hides_no_answer() {
         let answer = |code: &u16| match *code {
             200 => Ok(Bytes::new()),
             code => Err(CallError::Status {
@@ -311,7 +289,7 @@ mod tests {
                 message: code.to_string(),
             }),
         };
-        for (codes, expected) in [([404, 503, 200], "200"), ([404, 503, 404], "503"), ([404; 3], "404")] {
+        for (codes, expected) in [([404, 503, 200], "200"), ([503, 404, 503], "404"), ([503; 3], "503")] {
             let requests = codes[1..].iter().map(answer).map(std::future::ready);
             let best = first_success(requests.collect(), answer(&codes[0])).await;
             assert_eq!(best.map_or_else(|error| error.to_string(), |_| "200".into()), expected);

@@ -415,7 +415,7 @@ mod tests {
         let mut plan = crate::plan::RoutingPlan::default();
         let config = plan.port_configs.entry(crate::plan::SocketKey::tcp(80)).or_default();
         (config.port, config.ingress) = (80, Some((Arc::new(table), None)));
-        let routings = crate::explain::explain(&plan, &"http://a.test/api/x?y".parse().unwrap());
+        let routings = crate::explain::explain(&plan, &"http://a.test./api/x?y".parse().unwrap());
         assert_eq!(routings[0].to_json()["route"]["kind"], "Ingress");
         let text = &routings[0].text;
         for expected in [

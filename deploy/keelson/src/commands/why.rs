@@ -121,7 +121,7 @@ async fn is_confined(api: &ApiClient) -> bool {
 async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &str, pod: &Value) -> Result<String> {
     let state = if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
         match read_explanation(api, &format!("pod?namespace={namespace}&name={name}")).await {
-            Ok(verdicts) => return Ok(verdicts),
+            Ok(verdicts) => verdicts.trim_end().to_owned(),
             Err(error) => format!(
                 "{}\nNot checked: each node's reason ({error:#})",
                 describe_unscheduled_pod(pod)
@@ -134,7 +134,12 @@ async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &st
         events.retain(|event| event["type"] == "Warning" || event["reportingComponent"] == "kube-proxy");
         describe_scheduled_pod(pod, &json!({"items": events}))
     };
-    let report = problems::of_object(api, kind, namespace, name).await?;
+    let mut report = problems::of_object(api, kind, namespace, name).await?;
+    // It would repeat the verdicts, and advise running this command.
+    let has_verdicts = state.contains(" fits on ");
+    report
+        .problems
+        .retain(|problem| !has_verdicts || problem.reason != "Unschedulable");
     if report.problems.is_empty() {
         return Ok(state);
     }

@@ -1,6 +1,6 @@
 //! `keelson why request`: the gateway's routing decision, and the problems of the objects that name the host.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use diagnosis::{Check, Scope};
 use hyper::Uri;
 use serde_json::Value;
@@ -25,12 +25,10 @@ struct RouteName {
 
 /// Looks for routes in `namespace`, or in all namespaces if it is empty.
 pub async fn explain(api: &ApiClient, url: &str, namespace: &str) -> Result<String> {
-    let routing = read_explanation(api, &format!("request?url={}", percent_encode(url))).await;
-    let host = url
-        .parse::<Uri>()
-        .ok()
-        .and_then(|uri| uri.host().map(str::to_lowercase));
-    let routes = routes_of(api, &host.unwrap_or_default(), namespace).await;
+    let url = parse_url(url)?;
+    let routing = read_explanation(api, &format!("request?url={}", percent_encode(&url.to_string()))).await;
+    let host = url.host().unwrap_or_default().trim_end_matches('.').to_lowercase();
+    let routes = routes_of(api, &host, namespace).await;
     let has_routing = routing.is_ok();
     let mut text = match routing {
         Ok(text) => text,
@@ -56,6 +54,15 @@ pub async fn explain(api: &ApiClient, url: &str, namespace: &str) -> Result<Stri
         );
     }
     Ok(text)
+}
+
+fn parse_url(text: &str) -> Result<Uri> {
+    let scheme = if text.contains("://") { "" } else { "http://" };
+    let url = format!("{scheme}{text}").parse::<Uri>().ok();
+    url.filter(|url| {
+        matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some_and(|host| !host.is_empty())
+    })
+    .with_context(|| format!("invalid URL {text:?}; expected one such as https://shop.example.com/path"))
 }
 
 /// Kinds that the user may not list are left out.
@@ -99,6 +106,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn url_needs_a_host_and_defaults_to_http() {
+        for (text, expected) in [
+            ("shop.example/a", Some("http://shop.example/a")),
+            ("https://shop.example:8443", Some("https://shop.example:8443/")),
+            ("ftp://shop.example/", None),
+            ("/cart", None),
+        ] {
+            assert_eq!(
+                parse_url(text).ok().map(|url| url.to_string()).as_deref(),
+                expected,
+                "{text}"
+            );
+        }
+    }
 
     #[test]
     fn routes_are_matched_by_host_or_wildcard() {
