@@ -184,15 +184,36 @@ impl Machine {
         self.wait_for_init();
         poll(Instant::now() + BOOT_TIMEOUT, "the machine to have started", || {
             let state = self.try_run(["systemctl", "is-system-running"]);
-            // nspawn mounts the cgroup v1 hierarchies read-only. Until that is undone, an enabled kubelet keeps
-            // restarting, and the boot may never finish.
-            let remount = "grep ' cgroup ro,' /proc/self/mounts | while read -r _ path _; do
-                mount -o remount,bind,rw $path || exit; done";
-            let state = String::from_utf8_lossy(&state.stdout);
-            let has_booted = ["running", "degraded"].contains(&state.trim());
-            let is_booting = state.trim() == "starting";
-            (is_booting || has_booted) && self.try_run(["sh", "-c", remount]).status.success() && has_booted
+            match String::from_utf8_lossy(&state.stdout).trim() {
+                "running" | "degraded" => true,
+                // An enabled kubelet keeps restarting until its cgroups are writable.
+                "starting" => self.running_jobs() == ["kubelet.service"],
+                _ => false,
+            }
         });
+        // nspawn mounts the cgroup v1 hierarchies read-only, as it did before cgroup namespaces. All are mounted by
+        // now.
+        for line in self
+            .run(["cat", "/proc/self/mounts"])
+            .lines()
+            .filter(|line| line.contains(" cgroup ro,"))
+        {
+            self.run([
+                "mount",
+                "-o",
+                "remount,bind,rw",
+                line.split(' ').nth(1).expect("a mount point"),
+            ]);
+        }
+    }
+
+    fn running_jobs(&self) -> Vec<String> {
+        let jobs = self.try_run(["systemctl", "list-jobs", "--no-legend"]);
+        let jobs = String::from_utf8_lossy(&jobs.stdout);
+        let running = jobs.lines().filter(|line| line.trim_end().ends_with("running"));
+        running
+            .filter_map(|line| Some(line.split_whitespace().nth(1)?.to_owned()))
+            .collect()
     }
 
     /// Connects two hosts with a veth pair and gives each end a /24 address.
