@@ -116,6 +116,7 @@ annotations:
   - keelson.dev/backup-status
   - keelson.dev/backup-verification
   - keelson.dev/bundle-version
+  - keelson.dev/config
   - keelson.dev/copied-at
   - keelson.dev/copies-volumes
   - keelson.dev/copy-error
