@@ -96,7 +96,8 @@ fn every_command_can_be_rerun_after_a_power_cut() {
     versions(directory.path());
     let mut cuts = PowerCutTest {
         rng: StdRng::seed_from_u64(env_number("KEELSON_CUTS_SEED", 1)),
-        machines: ["cut-one", "cut-two"].map(|label| Machine::with_disk(label, &[(directory.path(), "/keelson")])),
+        machines: ["cut-one", "cut-two"]
+            .map(|label| Machine::with_small_disk(label, &[(directory.path(), "/keelson")])),
     };
     cuts.connect();
     let (init, reset) = (format!("init --name one --address {ADDRESS}"), "reset --yes");
