@@ -102,7 +102,7 @@ impl GatewayStatusWriter {
             .start(shutdown);
         let failure_log = FailureLog::new(
             "renew the gateway's Lease",
-            "check the RBAC permissions of keelson-gateway",
+            "run `keelson status` on this node, and check the RBAC permissions of keelson-gateway",
         );
         loop {
             match self.renew_lease().await {

@@ -36,8 +36,7 @@ const REGISTER_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const RUNTIME_DOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The hint logged when requests to the API server fail.
-pub(crate) const API_REMEDY: &str =
-    "check that kube-apiserver is running and that --kubeconfig has its address and a certificate that it trusts";
+pub(crate) const API_REMEDY: &str = "run `keelson status` on this node: kube-apiserver must be running, and --kubeconfig must have its address and an unexpired certificate that it trusts";
 
 pub(crate) struct NodeStatusReporter {
     pub client: Client,
