@@ -17,7 +17,6 @@ use sha2::{Digest as _, Sha256};
 use crate::blocking;
 use crate::body::BackendBody;
 use crate::client_auth::ClientAuth;
-use crate::endpoints::OutlierEjection;
 use crate::htpasswd::HtpasswdUsers;
 use crate::ingress::IngressTable;
 use crate::match_budget::MatchBudget;
@@ -383,11 +382,7 @@ impl ExternalAuth {
                 "auth-url needs an Ingress without authentication for its path on this host",
             )),
             AuthBackend::Service(slot) => {
-                let endpoint = slot
-                    .current_endpoints()
-                    .await
-                    .choose(&OutlierEjection::default(), 1)
-                    .pop();
+                let endpoint = slot.current_endpoints().await.choose(&slot.health, 1).pop();
                 Ok((endpoint.ok_or_else(auth_unavailable)?, slot.pool.clone()))
             }
             AuthBackend::Host {

@@ -5,25 +5,17 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
 
 use api::Object as _;
 use api::core::v1::{Service, ServicePort};
 use api::discovery::v1::EndpointSlice;
-use parking_lot::Mutex;
 use reachability::UnreachableNodes;
 use sha2::{Digest as _, Sha256};
 
+use crate::endpoint_health::EndpointHealth;
 use crate::frontend::ProxyProtocolVersion;
 use crate::services::{PortSelector, ServicePortRef};
 
-/// How long an endpoint is ejected after a failed connection.
-const CONNECT_FAILURE_EJECTION: Duration = Duration::from_secs(5);
-/// The number of consecutive error responses that eject an endpoint, and for how long.
-const MAX_CONSECUTIVE_ERRORS: u32 = 5;
-const ERROR_EJECTION: Duration = Duration::from_secs(30);
-/// Errors older than this no longer count as consecutive.
-const ERROR_WINDOW: Duration = Duration::from_secs(60);
 /// On a Service: the PROXY protocol version to send on passthrough connections.
 const PROXY_PROTOCOL_ANNOTATION: &str = "gateway.keelson.dev/proxy-protocol";
 /// `appProtocol` values of Services that use cleartext HTTP/2, as gRPC does.
@@ -157,7 +149,7 @@ impl ServiceEndpoints {
     }
 
     /// Up to `limit` distinct endpoints in round-robin order, with ejected ones last.
-    pub(crate) fn choose(&self, ejection: &OutlierEjection, limit: usize) -> Vec<SocketAddr> {
+    pub(crate) fn choose(&self, health: &EndpointHealth, limit: usize) -> Vec<SocketAddr> {
         let count = self.all.len();
         if count == 0 {
             return Vec::new();
@@ -165,9 +157,9 @@ impl ServiceEndpoints {
         let first = self.next.fetch_add(1, Ordering::Relaxed) % count;
         let (later, now) = self.all.split_at(first);
         // Take extra endpoints, to make up for those that may be ejected.
-        let wanted = limit.saturating_add(ejection.count.load(Ordering::Relaxed));
+        let wanted = limit.saturating_add(health.failing_count());
         let mut chosen: Vec<SocketAddr> = now.iter().chain(later).take(wanted).copied().collect();
-        ejection.sort_ejected_last(&mut chosen);
+        health.sort_ejected_last(&mut chosen);
         chosen.truncate(limit);
         chosen
     }
@@ -249,71 +241,12 @@ pub(crate) fn find_service_port<'a>(service: &'a Service, port: &ServicePortRef)
     })
 }
 
-/// Outlier ejection: endpoints that are tried last, after a recent connection failure or consecutive error responses.
-#[derive(Debug, Default)]
-pub(crate) struct OutlierEjection {
-    all: Mutex<HashMap<SocketAddr, EndpointFailures>>,
-    /// The size of `all`. It is usually zero, which requests can see without taking the lock.
-    count: AtomicUsize,
-}
-
-#[derive(Debug)]
-struct EndpointFailures {
-    errors: u32,
-    last: Instant,
-    until: Instant,
-}
-
-impl OutlierEjection {
-    pub(crate) fn record_connect_failure(&self, endpoint: SocketAddr) {
-        self.update(endpoint, |failures, now| {
-            failures.until = now + CONNECT_FAILURE_EJECTION
-        });
-    }
-
-    /// Records a response, which may be an error.
-    pub(crate) fn record_response(&self, endpoint: SocketAddr, is_error: bool) {
-        if is_error {
-            self.update(endpoint, |failures, now| {
-                failures.errors += 1;
-                if failures.errors >= MAX_CONSECUTIVE_ERRORS {
-                    failures.errors = 0;
-                    failures.until = now + ERROR_EJECTION;
-                }
-            });
-        } else if self.count.load(Ordering::Relaxed) > 0 {
-            let mut all = self.all.lock();
-            all.remove(&endpoint);
-            self.count.store(all.len(), Ordering::Relaxed);
-        }
-    }
-
-    fn update(&self, endpoint: SocketAddr, change: impl FnOnce(&mut EndpointFailures, Instant)) {
-        let now = Instant::now();
-        let mut all = self.all.lock();
-        all.retain(|_, failures| failures.until > now || now.duration_since(failures.last) < ERROR_WINDOW);
-        let failures = all.entry(endpoint).or_insert(EndpointFailures {
-            errors: 0,
-            last: now,
-            until: now,
-        });
-        failures.last = now;
-        change(failures, now);
-        self.count.store(all.len(), Ordering::Relaxed);
-    }
-
-    fn sort_ejected_last(&self, endpoints: &mut [SocketAddr]) {
-        if self.count.load(Ordering::Relaxed) > 0 {
-            let (all, now) = (self.all.lock(), Instant::now());
-            endpoints.sort_by_key(|endpoint| all.get(endpoint).is_some_and(|failures| failures.until > now));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::endpoint_health::MAX_CONSECUTIVE_ERRORS;
     use serde_json::json;
+    use std::time::Instant;
 
     fn tcp(port: PortSelector) -> ServicePortRef {
         ServicePortRef::tcp(api::ObjectKey::new("shop", "web"), port)
@@ -386,21 +319,21 @@ mod tests {
             &NodeTopology::default(),
         )
         .unwrap();
-        let ejection = OutlierEjection::default();
-        let (first, second) = (backend.choose(&ejection, 3), backend.choose(&ejection, 3));
+        let health = EndpointHealth::default();
+        let (first, second) = (backend.choose(&health, 3), backend.choose(&health, 3));
         assert_eq!((first[0], first[1]), (second[1], second[0]));
-        ejection.record_connect_failure(first[0]);
-        assert!((0..4).all(|_| backend.choose(&ejection, 3)[1] == first[0]));
-        assert!((0..4).all(|_| backend.choose(&ejection, 1) == [first[1]]));
-        ejection.record_response(first[0], false);
-        assert!((0..4).any(|_| backend.choose(&ejection, 3)[0] == first[0]));
+        health.record_connect_failure(first[0], &"refused", Instant::now());
+        assert!((0..4).all(|_| backend.choose(&health, 3)[1] == first[0]));
+        assert!((0..4).all(|_| backend.choose(&health, 1) == [first[1]]));
+        health.record_success(first[0]);
+        assert!((0..4).any(|_| backend.choose(&health, 3)[0] == first[0]));
         // A single error does not eject an endpoint, but consecutive errors do.
         for number in 1..=MAX_CONSECUTIVE_ERRORS {
-            let is_last = (0..4).all(|_| backend.choose(&ejection, 3)[1] == first[0]);
+            let is_last = (0..4).all(|_| backend.choose(&health, 3)[1] == first[0]);
             assert!(!is_last, "after {} errors", number - 1);
-            ejection.record_response(first[0], true);
+            health.record_error_response(first[0], Instant::now());
         }
-        assert!((0..4).all(|_| backend.choose(&ejection, 3)[1] == first[0]));
+        assert!((0..4).all(|_| backend.choose(&health, 3)[1] == first[0]));
     }
 
     #[test]

@@ -181,8 +181,9 @@ impl GatewayReconciler {
     }
 
     fn sweep(&self, is_checkpoint_stale: &AtomicBool) {
-        self.planner.services.sweep();
-        self.report_unreachable_backends();
+        for (service, endpoint, error) in self.planner.services.sweep(MAX_BACKEND_EVENTS_PER_SWEEP) {
+            self.report_unreachable_backend(&service, endpoint, &error);
+        }
         // A hostname hold must expire even if kube-controller-manager is down.
         let expiry = self.planner.state.lock().tracker.next_expiry();
         if expiry.is_some_and(|end| end <= jiff::Timestamp::now()) {
@@ -195,13 +196,11 @@ impl GatewayReconciler {
     }
 
     /// Each gateway reports its own failures, because the cause may be its node's network.
-    fn report_unreachable_backends(&self) {
-        for (service, endpoint, error) in self.planner.services.take_failure_reports(MAX_BACKEND_EVENTS_PER_SWEEP) {
-            if let Some(service) = self.caches.services.get(&service) {
-                let message = format!("Cannot connect to {endpoint} from node {}: {error}", self.host);
-                self.events
-                    .event(&*service, EventType::Warning, "BackendUnreachable", message);
-            }
+    fn report_unreachable_backend(&self, service: &api::ObjectKey, endpoint: std::net::SocketAddr, error: &str) {
+        if let Some(service) = self.caches.services.get(service) {
+            let message = format!("Cannot connect to {endpoint} from node {}: {error}", self.host);
+            self.events
+                .event(&*service, EventType::Warning, "BackendUnreachable", message);
         }
     }
 

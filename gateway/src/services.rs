@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use reachability::UnreachableNodes;
 use tokio::sync::Notify;
 
-use crate::connect_failures::ConnectFailures;
+use crate::endpoint_health::EndpointHealth;
 use crate::endpoints::ServiceEndpoints;
 use crate::pool::ConnectionPool;
 
@@ -126,7 +126,7 @@ pub struct BackendHandle {
     pub target: BackendTarget,
     pub endpoints: ArcSwap<ServiceEndpoints>,
     pub pool: Arc<ConnectionPool>,
-    pub(crate) connect_failures: ConnectFailures,
+    pub(crate) health: EndpointHealth,
     /// When its external name was last looked up.
     resolved: tokio::sync::Mutex<Option<Instant>>,
     /// Keeps a slow refresh from overwriting the result of a later one.
@@ -208,7 +208,7 @@ impl BackendRegistry {
         let slot = Arc::new(BackendHandle {
             target: target.clone(),
             endpoints: ArcSwap::default(),
-            connect_failures: ConnectFailures::default(),
+            health: EndpointHealth::default(),
             resolved: tokio::sync::Mutex::default(),
             refreshing: Mutex::default(),
             avoiding: Notify::new(),
@@ -259,20 +259,16 @@ impl BackendRegistry {
         }
     }
 
-    /// At most `limit` Services that are due for an event, each with an endpoint that keeps failing and its error.
-    pub(crate) fn take_failure_reports(&self, limit: usize) -> Vec<(ObjectKey, SocketAddr, String)> {
+    /// Closes expired idle connections. Returns at most `limit` Services that are due for an event, each with an
+    /// endpoint that stays unreachable and its error.
+    pub(crate) fn sweep(&self, limit: usize) -> Vec<(ObjectKey, SocketAddr, String)> {
         let all: Vec<Arc<BackendHandle>> = self.handles.lock().values().cloned().collect();
+        all.iter().for_each(|backend| backend.pool.sweep());
         let reports = all.iter().filter_map(|backend| {
             let ready = &backend.endpoints.load().all;
-            let (endpoint, error) = backend.connect_failures.take_report(ready, Instant::now())?;
+            let (endpoint, error) = backend.health.take_report(ready, Instant::now())?;
             Some((backend.target.port.service.clone(), endpoint, error))
         });
         reports.take(limit).collect()
-    }
-
-    /// Closes expired idle connections.
-    pub(crate) fn sweep(&self) {
-        let all: Vec<Arc<BackendHandle>> = self.handles.lock().values().cloned().collect();
-        all.iter().for_each(|slot| slot.pool.sweep());
     }
 }

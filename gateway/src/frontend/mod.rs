@@ -31,7 +31,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::actions::pick_backend;
 use crate::client_auth::PeerCertificates;
-use crate::endpoints::OutlierEjection;
 use crate::ingress::HostHandshake;
 use crate::plan::{HostHandler, ListenerHandler, PortConfig, RoutingPlan, SocketKey, SocketSpec, StreamBackends};
 use crate::pool::AsyncStream;
@@ -178,7 +177,6 @@ impl SocketManager {
         let port_config = SocketContext {
             socket: opening.over_quic.unwrap_or(socket),
             proxy: self.proxy.clone(),
-            ejection: Arc::default(),
             closing: closing.clone(),
             stop: stop.clone(),
             proxy_peers: self.proxy_peers.clone().into(),
@@ -246,7 +244,6 @@ fn bind_address(configured: IpAddr) -> IpAddr {
 struct SocketContext {
     socket: SocketKey,
     proxy: Arc<HttpProxy>,
-    ejection: Arc<OutlierEjection>,
     /// Triggered when the socket is no longer needed or the gateway stops.
     closing: Shutdown,
     stop: ShutdownStages,
@@ -475,10 +472,10 @@ impl SocketContext {
                 return Ok(());
             };
             let endpoints = slot.endpoints.load_full();
-            for endpoint in endpoints.choose(&self.ejection, usize::MAX) {
+            for endpoint in endpoints.choose(&slot.health, usize::MAX) {
                 match slot.pool.connect(endpoint, is_sealed).await {
                     Ok(mut service) => {
-                        slot.connect_failures.record_success(endpoint);
+                        slot.health.record_connection(endpoint);
                         if let Some(version) = endpoints
                             .proxy_protocol
                             .or(streams.sends_proxy_protocol.then_some(ProxyProtocolVersion::V1))
@@ -491,9 +488,8 @@ impl SocketContext {
                     }
                     Err(error) => {
                         tracing::debug!(%peer, %endpoint, %error, "cannot connect to the endpoint");
-                        self.ejection.record_connect_failure(endpoint);
-                        slot.connect_failures
-                            .record(endpoint, &error, std::time::Instant::now());
+                        slot.health
+                            .record_connect_failure(endpoint, &error, std::time::Instant::now());
                     }
                 }
             }

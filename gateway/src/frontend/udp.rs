@@ -64,7 +64,7 @@ pub(super) async fn serve(own: UdpSocket, context: SocketContext) {
             continue;
         };
         let session = match sessions.remove(&client).filter(|session| session.is_usable(backends)) {
-            None if sessions.len() < MAX_SESSIONS => open_session(&context, backends, &own, client).await,
+            None if sessions.len() < MAX_SESSIONS => open_session(backends, &own, client).await,
             session => session,
         };
         let Some(session) = session else { continue };
@@ -76,14 +76,9 @@ pub(super) async fn serve(own: UdpSocket, context: SocketContext) {
     }
 }
 
-async fn open_session(
-    context: &SocketContext,
-    backends: &StreamBackends,
-    own: &Arc<UdpSocket>,
-    client: SocketAddr,
-) -> Option<UdpSession> {
+async fn open_session(backends: &StreamBackends, own: &Arc<UdpSocket>, client: SocketAddr) -> Option<UdpSession> {
     let service = pick_backend(&backends.choices)?.service.as_ref()?;
-    let endpoint = service.endpoints.load().choose(&context.ejection, 1).pop()?;
+    let endpoint = service.endpoints.load().choose(&service.health, 1).pop()?;
     let any: SocketAddr = match endpoint {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),

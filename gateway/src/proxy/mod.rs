@@ -40,7 +40,6 @@ use crate::access_log::{AccessLog, AccessLogEntry};
 use crate::actions::RouteOwner;
 use crate::body::IncomingBody;
 use crate::client_auth::PeerCertificates;
-use crate::endpoints::OutlierEjection;
 use crate::headers::{self, PeerAddress};
 use crate::metrics::Metrics;
 use crate::plan::{PortConfig, RoutingPlan, SocketKey};
@@ -78,7 +77,6 @@ pub struct ProxySettings {
 pub struct HttpProxy {
     settings: ProxySettings,
     plan: Arc<ArcSwap<RoutingPlan>>,
-    ejection: OutlierEjection,
     metrics: Metrics,
     access_log: Option<AccessLog>,
 }
@@ -103,7 +101,6 @@ impl HttpProxy {
         Self {
             settings,
             plan,
-            ejection: OutlierEjection::default(),
             metrics,
             access_log,
         }

@@ -44,7 +44,7 @@ impl HttpProxy {
             (endpoints.is_http2 || service.target.is_http2) && !prepared.headers.contains_key(header::UPGRADE);
         let retry = action.retry.as_ref();
         let mut order = endpoints.choose(
-            &self.ejection,
+            &service.health,
             retry.map_or(DEFAULT_MAX_ATTEMPTS, |retry| retry.attempts + 1),
         );
         if let Some(preferred) = preferred {
@@ -77,7 +77,7 @@ impl HttpProxy {
                 Box::pin(tokio::time::sleep(retry.pause)).await;
             }
             let endpoint = if attempt > 0 {
-                self.unless_avoided(service, endpoint)
+                Self::unless_avoided(service, endpoint)
             } else {
                 endpoint
             };
@@ -97,9 +97,13 @@ impl HttpProxy {
             let unsent = match result {
                 Some(Ok(response)) => {
                     let status = response.status();
-                    let is_error = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
-                    self.ejection.record_response(endpoint, is_error);
-                    service.connect_failures.record_success(endpoint);
+                    if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
+                        service
+                            .health
+                            .record_error_response(endpoint, std::time::Instant::now());
+                    } else {
+                        service.health.record_success(endpoint);
+                    }
                     if !next_retry.is_some_and(|retry| retry.codes.contains(&status.as_u16())) {
                         return Ok(response);
                     }
@@ -114,10 +118,9 @@ impl HttpProxy {
                     was_stale = is_reused;
                     tracing::debug!(%endpoint, %error, "request to the endpoint failed");
                     if is_absent {
-                        self.ejection.record_connect_failure(endpoint);
                         service
-                            .connect_failures
-                            .record(endpoint, &error, std::time::Instant::now());
+                            .health
+                            .record_connect_failure(endpoint, &error, std::time::Instant::now());
                     }
                     unsent
                 }
@@ -142,12 +145,12 @@ impl HttpProxy {
     }
 
     /// Replaces an endpoint whose node has become unreachable since the request's endpoints were chosen.
-    fn unless_avoided(&self, service: &BackendHandle, endpoint: SocketAddr) -> SocketAddr {
+    fn unless_avoided(service: &BackendHandle, endpoint: SocketAddr) -> SocketAddr {
         let current = service.endpoints.load();
         if !current.avoided.contains(&endpoint) {
             return endpoint;
         }
-        current.choose(&self.ejection, 1).pop().unwrap_or(endpoint)
+        current.choose(&service.health, 1).pop().unwrap_or(endpoint)
     }
 
     /// Sends a copy to each mirror whose share the request falls in.
@@ -164,7 +167,7 @@ impl HttpProxy {
     fn mirror(&self, service: &Arc<BackendHandle>, prepared: &PreparedRequest) {
         let endpoints = service.endpoints.load();
         let is_http2 = endpoints.is_http2 || service.target.is_http2;
-        let Some(endpoint) = endpoints.choose(&self.ejection, 1).pop() else {
+        let Some(endpoint) = endpoints.choose(&service.health, 1).pop() else {
             return;
         };
         let request = prepared.attempt(prepared.headers.clone(), is_http2, prepared.body.mirror());
