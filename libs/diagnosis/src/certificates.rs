@@ -168,13 +168,14 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
             requests.push(async move {
                 let path = format!("/api/v1/nodes/{}/proxy/metrics", node.name());
                 let metrics = reader.proxied(&path, 5).await;
-                (node, metrics)
+                // The metrics of all nodes together would be too large to keep.
+                (node, metrics.map(|text| kubelet_certificates(&text)))
             });
         }
     }
     let results: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
-    for (node, metrics) in results {
-        let metrics = metrics.inspect_err(|error| {
+    for (node, certificates) in results {
+        let certificates = certificates.inspect_err(|error| {
             reader.failed("node certificates", error);
             // Other failures are those of the caller or the API server, not of this node.
             let has_address = !node["status"]["addresses"].items().is_empty();
@@ -182,8 +183,7 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
                 findings.add(unreachable_kubelet(&node, error));
             }
         });
-        let Some(KubeletCertificates { seconds, notice }) = metrics.ok().as_deref().and_then(kubelet_certificates)
-        else {
+        let Ok(Some(KubeletCertificates { seconds, notice })) = certificates else {
             continue;
         };
         findings
