@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use daemon::health::{DaemonStatus, HealthChecks, HealthScope};
+use daemon::health::{HealthChecks, HealthScope};
 use daemon::{Shutdown, watchdog};
 use parking_lot::Mutex;
 use raft::RaftStore;
@@ -101,19 +101,6 @@ pub(crate) fn checks(
     add_step("informer-sync", HealthScope::Ready, StartupStep::CustomResources);
     for (name, step) in POST_START_CHECKS {
         add_step(name, HealthScope::Live, step);
-    }
-    health
-}
-
-/// Adds the checks that all daemons have and that apply here. They fail only their own paths: the servers'
-/// certificates expire together, and a load balancer must not remove them all.
-pub(crate) fn with_daemon_checks(mut health: HealthChecks, status: &DaemonStatus) -> HealthChecks {
-    for name in ["certificates", "main-loop"] {
-        let (shared, path) = (status.checks(HealthScope::Ready), format!("/readyz/{name}"));
-        health.add(name, HealthScope::Advisory, move || match shared.respond(&path, "") {
-            Some((200, _)) => Ok(()),
-            _ => Err("see the metrics for certificates and stalled tasks".into()),
-        });
     }
     health
 }

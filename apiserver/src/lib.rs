@@ -13,7 +13,7 @@ use admission::webhook::AdmissionWebhooks;
 use admission::{AdmissionChain, PluginContext as AdmissionContext};
 use anyhow::Context;
 use daemon::config::ConfigError;
-use daemon::health::DaemonStatus;
+use daemon::health::{DaemonStatus, HealthScope};
 use daemon::http::ServerLimits;
 use daemon::tls::{ClientAuth, ClientTls, ServerTls};
 use daemon::{Shutdown, critical};
@@ -180,6 +180,9 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         }
         None => tls_channels(peer.config(&["h2"])?),
     };
+    let mut checks = health::checks(raft.clone(), &progress, kms);
+    // The servers' certificates expire together, and a load balancer must not remove them all.
+    status.add_checks(&mut checks, HealthScope::Advisory, HealthScope::Advisory);
     let state = Arc::new(http::ServerState {
         registry: registry.clone(),
         authenticator: Arc::new(
@@ -188,7 +191,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         ),
         auditor: config.audit.start(&outgoing, &metrics.registry, &shutdown)?,
         started: Arc::new(AtomicBool::new(false)),
-        health: health::with_daemon_checks(health::checks(raft.clone(), &progress, kms), &status),
+        health: checks,
         peers: peers::PeerProxy::new(&metrics.registry)?,
         metrics,
         flow: flow.clone(),

@@ -24,18 +24,23 @@ impl DaemonStatus {
     /// The standard checks. Only a stuck task fails liveness; the others get `scope`.
     pub fn checks(&self, scope: HealthScope) -> HealthChecks {
         let mut health = HealthChecks::new();
-        let checks: [(&str, HealthScope, fn(&Snapshot) -> Verdict); 5] = [
-            ("main-loop", HealthScope::Live, Snapshot::main_loop),
-            ("api-server", scope, Snapshot::api_server),
-            ("informers", scope, Snapshot::informers),
-            ("plan", scope, Snapshot::plan),
-            ("certificates", scope, Snapshot::certificates),
-        ];
-        for (name, scope, decide) in checks {
+        self.add_checks(&mut health, HealthScope::Live, scope);
+        health
+    }
+
+    /// Adds the standard checks to the daemon's own.
+    pub fn add_checks(&self, health: &mut HealthChecks, main_loop_scope: HealthScope, scope: HealthScope) {
+        let mut add = |name: &str, scope: HealthScope, decide: fn(&Snapshot) -> Verdict| {
             let status = self.clone();
             health.add_with_details(name, scope, move || decide(&status.snapshot()));
+        };
+        add("main-loop", main_loop_scope, Snapshot::main_loop);
+        if self.api.is_some() {
+            add("api-server", scope, Snapshot::api_server);
+            add("informers", scope, Snapshot::informers);
+            add("plan", scope, Snapshot::plan);
         }
-        health
+        add("certificates", scope, Snapshot::certificates);
     }
 
     pub fn register_metrics(&self, registry: &Registry) {
