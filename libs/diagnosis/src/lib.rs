@@ -36,7 +36,7 @@ pub use selector::volume_fits_node;
 use snapshot::Snapshot;
 use source::Reader;
 pub use source::{Get, Permit, ReadError, Source};
-pub use unit_states::UnitState;
+pub use unit_states::{REPORT_ANNOTATION, UnitState};
 pub use volumes::{VolumeStateLabel, VolumeSummary, VolumeUsage};
 
 const GATEWAY: &str = "keelson-gateway";

@@ -293,7 +293,7 @@ impl Snapshot {
         self.newest(&self.warnings, object, is_wanted)
     }
 
-    /// kube-proxy's newest event about a connection that the pod could not open.
+    /// kube-proxy's newest event about a connection that the pod could not open. The list is already filtered by reason.
     pub fn denial(&self, pod: &Value) -> Option<&Warning> {
         self.newest(&self.denials, pod, |event| {
             event.reporting_component == "kube-proxy" && event.age < MAX_DENIAL_AGE_SECONDS

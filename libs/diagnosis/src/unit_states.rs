@@ -4,7 +4,8 @@ use serde_json::Value;
 
 use crate::json::Json;
 
-const ANNOTATION: &str = "keelson.dev/config";
+/// On a Node: its agent's report.
+pub const REPORT_ANNOTATION: &str = "keelson.dev/config";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -18,7 +19,7 @@ pub enum UnitState {
 impl UnitState {
     /// `None` if the node has no agent, or an older one.
     pub(crate) fn of(unit: &str, node: &Value) -> Option<Self> {
-        let mut report: Value = serde_json::from_str(node["metadata"]["annotations"][ANNOTATION].text()).ok()?;
+        let mut report: Value = serde_json::from_str(node["metadata"]["annotations"][REPORT_ANNOTATION].text()).ok()?;
         serde_json::from_value(report.get_mut("units")?.get_mut(unit)?.take()).ok()
     }
 }

@@ -222,8 +222,6 @@ pub async fn grant_nodes(api: &ApiClient) -> Result<()> {
     Ok(())
 }
 
-pub const REPORT_ANNOTATION: &str = "keelson.dev/config";
-
 /// What a node says about itself, in an annotation.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeReport {
@@ -252,7 +250,7 @@ impl NodeReport {
     }
 
     pub fn of(node: &Value) -> Option<Self> {
-        serde_json::from_str(node["metadata"]["annotations"][REPORT_ANNOTATION].as_str()?).ok()
+        serde_json::from_str(node["metadata"]["annotations"][diagnosis::REPORT_ANNOTATION].as_str()?).ok()
     }
 }
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use diagnosis::REPORT_ANNOTATION;
 use diagnosis::UnitState;
 use serde_json::json;
 
@@ -17,8 +18,7 @@ use super::watches::Watches;
 use super::{CLUSTER_DIR, NodeList, api_servers, fencing, files, http_proxy, library_updates, services, this_node};
 use crate::cluster::api::is_not_found;
 use crate::cluster::config_objects;
-use crate::cluster::config_store::{self, Revision, StoredConfig};
-use crate::cluster::config_store::{NodeReport, REPORT_ANNOTATION};
+use crate::cluster::config_store::{self, NodeReport, Revision, StoredConfig};
 use crate::cluster::reboot_mark::RebootMark;
 use crate::config::SCHEMA_LEVEL;
 use crate::system::{block_on, host, output, timer};
@@ -97,7 +97,8 @@ pub fn run() -> Result<()> {
             .wait(BINARY_CHECK_INTERVAL.min(next_pass - Instant::now()));
         let is_due = has_event || Instant::now() >= next_pass;
         // While a unit is inactive, both its failure and its recovery are reported without waiting for a pass.
-        let has_unit_changed = (is_due || units.has_inactive()) && agent.set_units(units.states(&agent.machine));
+        let has_unit_changed =
+            (is_due || units.is_recheck_due(Instant::now())) && agent.set_units(units.states(&agent.machine));
         if has_event {
             interval = MIN_RESYNC_INTERVAL;
         } else if !is_due && !has_unit_changed {

@@ -12,27 +12,39 @@ use crate::system::host;
 
 /// An upgrade or a renewal restarts a daemon within this time.
 const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
+const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct UnitMonitor {
     inactive_since: BTreeMap<&'static str, Instant>,
+    checked_at: Option<Instant>,
 }
 
 impl UnitMonitor {
     pub fn states(&mut self, machine: &NodeDescription) -> BTreeMap<String, UnitState> {
         let elected = LEADER_ELECTED_UNITS.iter().filter(|_| machine.raft_id.is_some());
+        let units = Vec::from_iter(elected.copied().chain([GATEWAY]));
+        let arguments = [&["show", "--value", "--property=ActiveState"], units.as_slice()].concat();
+        let output = host::run("systemctl", &arguments).unwrap_or_default();
+        let mut active_states = output.split_whitespace();
+        let now = *self.checked_at.insert(Instant::now());
+        // A node that has left the control plane no longer has those units.
+        self.inactive_since.retain(|unit, _| units.contains(unit));
         let mut states = BTreeMap::new();
-        for unit in elected.copied().chain([GATEWAY]) {
-            let is_active = host::run("systemctl", &["is-active", "--quiet", unit]).is_ok();
+        for unit in units {
+            let is_active = matches!(active_states.next(), Some("active" | "reloading"));
             let is_disabled = !is_active && unit == GATEWAY && !gateway::is_enabled();
-            let state = self.observe(unit, is_active, is_disabled, Instant::now());
-            states.insert(unit.to_owned(), state);
+            states.insert(unit.to_owned(), self.observe(unit, is_active, is_disabled, now));
         }
         states
     }
 
-    pub fn has_inactive(&self) -> bool {
-        !self.inactive_since.is_empty()
+    /// An inactive unit is checked again after a tenth of the time that it has been inactive.
+    pub fn is_recheck_due(&self, now: Instant) -> bool {
+        let (Some(since), Some(checked_at)) = (self.inactive_since.values().max(), self.checked_at) else {
+            return false;
+        };
+        now - checked_at >= MIN_RECHECK_INTERVAL.max((now - *since) / 10)
     }
 
     fn observe(&mut self, unit: &'static str, is_active: bool, is_disabled: bool, now: Instant) -> UnitState {
@@ -52,6 +64,24 @@ impl UnitMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rechecks_of_an_inactive_unit_back_off() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        for (is_active, checked, now, expected) in [
+            (true, 0, 100, false),
+            (false, 10, 11, false),
+            (false, 10, 12, true),
+            (false, 300, 320, false),
+            (false, 300, 340, true),
+        ] {
+            let mut monitor = UnitMonitor::default();
+            monitor.observe(GATEWAY, is_active, false, start);
+            monitor.checked_at = Some(at(checked));
+            assert_eq!(monitor.is_recheck_due(at(now)), expected, "{checked} {now}");
+        }
+    }
 
     #[test]
     fn unit_is_stopped_once_it_has_outlasted_a_restart() {
