@@ -16,6 +16,9 @@ pub use activity::{ApiActivity, InformerActivity};
 pub use plans::PlanLog;
 pub use status::DaemonStatus;
 
+/// The message of an API server's 503 before it has started. It has not carried out the request.
+pub const STARTING_MESSAGE: &str = "the server is starting";
+
 /// Returns what it observed, which may be empty, or why it failed.
 type HealthCheck = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 

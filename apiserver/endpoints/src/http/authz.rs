@@ -36,7 +36,7 @@ pub(crate) async fn authorize(state: Arc<ServerState>, mut request: Request, nex
     }
     let health = HEALTH.iter().any(|path| request.uri().path().starts_with(path));
     if !raft && !health && !state.started.load(Ordering::Relaxed) {
-        return Err(Error::service_unavailable("the server is starting").with_retry_after(1));
+        return Err(Error::service_unavailable(daemon::health::STARTING_MESSAGE).with_retry_after(1));
     }
     if is_grpc(&request) {
         return next.oneshot(request).await;

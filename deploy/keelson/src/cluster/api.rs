@@ -1,8 +1,8 @@
 //! The REST client of every command.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::Engine;
@@ -80,7 +80,8 @@ pub struct ApiClient {
     transport: Arc<Transport>,
     http: HttpClient,
     sends_token: bool,
-    waits_for_restart: bool,
+    /// If the client waits for restarts: since when its servers have been away. All its requests share one wait.
+    restart_wait: Option<Arc<Mutex<Option<Instant>>>>,
     pub limits: ResponseLimits,
     /// The namespace of the kubeconfig's context.
     pub namespace: String,
@@ -133,7 +134,7 @@ impl ApiClient {
             http: http_client(&transport.api_servers, 0),
             transport: Arc::new(transport),
             sends_token: true,
-            waits_for_restart: false,
+            restart_wait: None,
             limits: FAILOVER_LIMITS,
             namespace: Some(config.default_namespace)
                 .filter(|name| !name.is_empty())
@@ -197,7 +198,7 @@ impl ApiClient {
     /// For a command that depends on one server, and does not hold the Lease that keeps it from restarting.
     pub fn waiting_for_restarts(self) -> Self {
         Self {
-            waits_for_restart: true,
+            restart_wait: Some(Arc::default()),
             ..self
         }
     }
@@ -206,7 +207,7 @@ impl ApiClient {
     pub fn at(&self, server: impl ToString) -> Self {
         Self {
             servers: vec![server.to_string()],
-            waits_for_restart: false,
+            restart_wait: None,
             ..self.clone()
         }
     }
@@ -395,15 +396,24 @@ impl ApiClient {
         &'a self,
         attempt: impl Fn(&'a str) -> F,
     ) -> Result<T> {
-        let deadline = tokio::time::Instant::now() + RESTART_TIMEOUT;
-        let mut is_announced = false;
         loop {
             let outcome = self.try_each_server(&attempt).await;
-            let is_waiting = self.waits_for_restart && outcome.as_ref().is_err_and(is_restarting);
-            if !is_waiting || tokio::time::Instant::now() >= deadline {
+            let Some(restart_wait) = &self.restart_wait else {
                 return outcome;
-            }
-            if !std::mem::replace(&mut is_announced, true) {
+            };
+            let is_new = {
+                let mut away_since = restart_wait.lock().unwrap_or_else(PoisonError::into_inner);
+                if !outcome.as_ref().is_err_and(is_restarting) {
+                    *away_since = None;
+                    return outcome;
+                }
+                let is_new = away_since.is_none();
+                if away_since.get_or_insert_with(Instant::now).elapsed() >= RESTART_TIMEOUT {
+                    return outcome;
+                }
+                is_new
+            };
+            if is_new {
                 output::note(format_args!(
                     "waiting for the API server at {}",
                     self.servers.join(", ")
@@ -438,7 +448,7 @@ fn is_restarting(error: &anyhow::Error) -> bool {
     let mut io_errors = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
     let status = error.downcast_ref::<ApiStatusError>();
     io_errors.any(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
-        || status.is_some_and(|status| status.code == 503 && status.message == "the server is starting")
+        || status.is_some_and(|status| status.code == 503 && status.message == daemon::health::STARTING_MESSAGE)
 }
 
 pub fn full_body(content: impl Into<Bytes>) -> Body {
@@ -504,6 +514,12 @@ mod tests {
             let attempt = |_| std::future::ready(errors.borrow_mut().pop().map_or(Ok(()), Err));
             assert_eq!(client.on_any_server(attempt).await.is_ok(), succeeds);
         }
+
+        // Once one request has waited in vain, the next does not wait again.
+        *patient.restart_wait.as_ref().unwrap().lock().unwrap() = Instant::now().checked_sub(RESTART_TIMEOUT);
+        let errors = std::cell::RefCell::new(vec![starting()]);
+        let attempt = |_| std::future::ready(errors.borrow_mut().pop().map_or(Ok(()), Err));
+        assert!(patient.on_any_server(attempt).await.is_err());
     }
 
     #[test]
