@@ -211,14 +211,17 @@ impl Egress {
 
     /// A client for a daemon beside an API server. The certificate is checked for this address.
     pub fn control_plane_daemon(&self, address: SocketAddr, config: Arc<ClientConfig>) -> EgressClient {
-        let base = format!("https://{address}/").parse().unwrap_or_default();
-        EgressClient::new(base, self.connector(EgressRoute::Address(address), config))
+        self.daemon(address, EgressRoute::Address(address), config)
     }
 
     /// A client for a daemon at an address that its node has reported, with the limits of [`Self::proxied`].
     pub fn node_daemon(&self, address: SocketAddr, config: Arc<ClientConfig>) -> EgressClient {
+        self.daemon(address, EgressRoute::Proxied, config)
+    }
+
+    fn daemon(&self, address: SocketAddr, route: EgressRoute, config: Arc<ClientConfig>) -> EgressClient {
         let base = format!("https://{address}/").parse().unwrap_or_default();
-        EgressClient::new(base, self.connector(EgressRoute::Proxied, config))
+        EgressClient::new(base, self.connector(route, config))
     }
 
     pub fn resolver(&self) -> &ServiceResolver {

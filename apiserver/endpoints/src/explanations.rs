@@ -202,8 +202,8 @@ async fn may_ask_daemon(state: &ServerState, user: &UserInfo, path: &str) -> boo
 
 /// Returns whether the user may learn the names of nodes.
 async fn authorize_pod(state: &ServerState, user: &UserInfo, namespace: &str, name: &str) -> Result<bool, Error> {
-    // Every node has its certificate, so it gets pods without their requests and constraints.
-    if user.name == "system:kube-proxy" {
+    // The verdicts would reveal the pod's requests and constraints.
+    if registry::gets_redacted_pods(user) {
         let why = "kube-proxy may not read the explanations of pods";
         return Err(Error::forbidden(&GroupResource::new("", ""), "", why));
     }

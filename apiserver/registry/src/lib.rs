@@ -56,6 +56,7 @@ pub mod watch;
 pub use create::WriteResult;
 pub use delete::DeleteResult;
 pub use read::ListPage;
+pub use redaction::gets_redacted_pods;
 pub use resource::{KindStrategy, ServedResource, find, kinds, no_protobuf};
 
 use crate::admission::{Admission, AdmissionOperation, AdmissionOptions, AdmissionRequest, Reviewer};

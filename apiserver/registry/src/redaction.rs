@@ -7,6 +7,7 @@
 use std::sync::{Arc, LazyLock};
 
 use store::{EntryView, StoreEntry};
+use types::access::UserInfo;
 
 use crate::AuthorizedRequest;
 use crate::partial::{FieldProjection, project};
@@ -55,10 +56,14 @@ const POD_FIELDS: &[FieldProjection] = &[
     ),
 ];
 
-/// Whether the caller gets redacted pods.
+pub fn gets_redacted_pods(user: &UserInfo) -> bool {
+    user.name == KUBE_PROXY_USER
+}
+
+/// Whether this request gets redacted pods.
 pub(crate) fn applies_to(access: &AuthorizedRequest) -> bool {
     let attributes = &access.attributes;
-    access.user.name == KUBE_PROXY_USER && attributes.group.is_empty() && attributes.resource == "pods"
+    gets_redacted_pods(&access.user) && attributes.group.is_empty() && attributes.resource == "pods"
 }
 
 /// Like [`redact_pod`], for lists. A list holds all its pods at once, so the lists of all nodes share one copy.
