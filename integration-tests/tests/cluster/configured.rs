@@ -187,7 +187,7 @@ fn use_kubeconfigs(cluster: &Cluster) {
     wait_for(
         cluster,
         "keelson why pod stuck -n shop --kubeconfig root.kubeconfig",
-        "server",
+        "gpu, server",
     );
     assert_fails(
         cluster,

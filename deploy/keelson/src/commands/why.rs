@@ -7,7 +7,7 @@ pub(super) mod problems;
 mod request;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::cluster::api::{ApiClient, status_code};
 use crate::cluster::kubeconfig::KubeconfigFlags;
@@ -119,24 +119,20 @@ async fn is_confined(api: &ApiClient) -> bool {
 }
 
 async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &str, pod: &Value) -> Result<String> {
+    let mut has_verdicts = false;
     let state = if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
-        match read_explanation(api, &format!("pod?namespace={namespace}&name={name}")).await {
-            Ok(verdicts) => verdicts.trim_end().to_owned(),
-            Err(error) => format!(
-                "{}\nNot checked: each node's reason ({error:#})",
-                describe_unscheduled_pod(pod)
-            ),
-        }
+        let verdicts = read_explanation(api, &format!("pod?namespace={namespace}&name={name}")).await;
+        has_verdicts = verdicts.is_ok();
+        describe_unscheduled_pod(pod, verdicts)
     } else {
         let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
         let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid={uid}");
         let mut events = api.list(&path, "").await?;
         events.retain(|event| event["type"] == "Warning" || event["reportingComponent"] == "kube-proxy");
-        describe_scheduled_pod(pod, &json!({"items": events}))
+        describe_scheduled_pod(pod, events)
     };
     let mut report = problems::of_object(api, kind, namespace, name).await?;
     // It would repeat the verdicts, and advise running this command.
-    let has_verdicts = state.contains(" fits on ");
     report
         .problems
         .retain(|problem| !has_verdicts || problem.reason != "Unschedulable");
@@ -156,21 +152,25 @@ async fn read_explanation(api: &ApiClient, subject_and_query: &str) -> Result<St
     Ok(problems::printable(&lines))
 }
 
-/// The scheduler's summary, for when it cannot be asked.
-fn describe_unscheduled_pod(pod: &Value) -> String {
+/// Without the scheduler's verdicts, its summary in the pod's status has to do.
+fn describe_unscheduled_pod(pod: &Value, verdicts: Result<String>) -> String {
+    let error = match verdicts {
+        Ok(verdicts) => return verdicts.trim_end().to_owned(),
+        Err(error) => error,
+    };
     let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
     let message = conditions
         .find(|condition| condition["type"] == "PodScheduled")
         .and_then(|condition| condition["message"].as_str());
     format!(
-        "The pod is not scheduled: {}",
+        "The pod is not scheduled: {}\nNot checked: each node's reason ({error:#})",
         message
             .unwrap_or("no scheduler has seen it yet")
             .replace(char::is_control, " ")
     )
 }
 
-fn describe_scheduled_pod(pod: &Value, events: &Value) -> String {
+fn describe_scheduled_pod(pod: &Value, mut events: Vec<Value>) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let (meta, status) = (&pod["metadata"], &pod["status"]);
     let mut lines = vec![format!(
@@ -208,9 +208,8 @@ fn describe_scheduled_pod(pod: &Value, events: &Value) -> String {
             }
         }
     }
-    let mut events: Vec<&Value> = events["items"].as_array().into_iter().flatten().collect();
     let time = |event: &Value| text(&event["lastTimestamp"]).max(text(&event["eventTime"]));
-    events.sort_by_key(|event| time(event));
+    events.sort_by_key(time);
     for event in events.iter().rev().take(MAX_EVENTS).rev() {
         lines.push(format!(
             "  {} {}: {}",
@@ -225,6 +224,8 @@ fn describe_scheduled_pod(pod: &Value, events: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -250,6 +251,15 @@ mod tests {
     }
 
     #[test]
+    fn unscheduled_pod_report_falls_back_to_its_condition() {
+        let pod = json!({"status": {"conditions": [{"type": "PodScheduled", "message": "0/2 nodes are available"}]}});
+        assert_eq!(
+            describe_unscheduled_pod(&pod, Err(anyhow!("timeout"))),
+            "The pod is not scheduled: 0/2 nodes are available\nNot checked: each node's reason (timeout)"
+        );
+    }
+
+    #[test]
     fn scheduled_pod_report_explains_its_containers() {
         let pod = json!({
             "metadata": {"namespace": "team", "name": "web"},
@@ -266,8 +276,8 @@ mod tests {
             },
         });
         let event = |minute: u8| json!({"reason": "Failed", "message": minute.to_string(), "lastTimestamp": format!("2026-01-01T10:0{minute}:00Z")});
-        let events = json!({"items": [event(6), event(1), event(2), event(3), event(4), event(5)]});
+        let events = [6, 1, 2, 3, 4, 5].map(event).to_vec();
         let expected = "team/web is on one, Pending.\n  a is waiting: ImagePullBackOff not found\n  b exited with code 137: OOMKilled\n  c is running but not ready\n  2026-01-01T10:02:00Z Failed: 2\n  2026-01-01T10:03:00Z Failed: 3\n  2026-01-01T10:04:00Z Failed: 4\n  2026-01-01T10:05:00Z Failed: 5\n  2026-01-01T10:06:00Z Failed: 6";
-        assert_eq!(describe_scheduled_pod(&pod, &events), expected);
+        assert_eq!(describe_scheduled_pod(&pod, events), expected);
     }
 }
