@@ -501,9 +501,10 @@ fn report_certificates(now: OffsetDateTime) -> Result<usize> {
         ""
     };
     output::line(format_args!(
-        "\ncertificates: the next to expire is {} on {}, in {days} days{remedy}",
+        "\ncertificates: the next to expire is {} on {}, {}{remedy}",
         name.to_string_lossy(),
-        first.not_after.date()
+        first.not_after.date(),
+        output::relative_time((first.not_after - now).whole_seconds())
     ));
     report::set("certificates", json!({"problem": !remedy.is_empty(), "daysLeft": days}));
     Ok(usize::from(!remedy.is_empty()))
@@ -557,6 +558,7 @@ mod tests {
             ("KubeProxyDown", true, false, true),
             ("GatewayDown", true, true, true),
             ("GatewayDown", false, false, true),
+            ("GatewayDown", true, false, false),
             ("NoGatewayHeartbeat", true, false, false),
             ("NodeNotReady", false, true, false),
             ("CertificateExpiry", true, true, false),

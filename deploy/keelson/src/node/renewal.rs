@@ -126,9 +126,10 @@ pub fn renew_due_with_lease(now: OffsetDateTime) -> Result<()> {
     let (name, left) = next_to_expire(&pki, now)?;
     let is_due = lifetime()?.is_due(left);
     if is_due {
+        let verb = if left.is_negative() { "expired" } else { "expires" };
         output::line(format_args!(
-            "the {name} certificate expires in {} days",
-            left.whole_days()
+            "the {name} certificate {verb} {}",
+            output::relative_time(left.whole_seconds())
         ));
     }
     // If the cluster is unreachable, still renew what can be renewed locally.
@@ -159,8 +160,8 @@ pub fn renew_due_with_lease(now: OffsetDateTime) -> Result<()> {
     match is_renewed {
         true => output::line("renewed this node's certificates"),
         false => output::line(format_args!(
-            "nothing to renew: the next certificate to expire, {name}, is valid for {} days",
-            left.whole_days()
+            "nothing to renew: the next certificate to expire, {name}, is valid for {}",
+            output::time_span(left.whole_seconds())
         )),
     }
     Ok(())

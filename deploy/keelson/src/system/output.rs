@@ -56,3 +56,38 @@ impl Progress {
         line(format_args!("{:>7.2}s  {text}", self.start.elapsed().as_secs_f64()));
     }
 }
+
+/// A time span in a unit that people can take in, such as `14 minutes`.
+pub fn time_span(seconds: i64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} seconds"),
+        120..7200 => format!("{} minutes", seconds / 60),
+        7200..172_800 => format!("{} hours", seconds / 3600),
+        172_800.. => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// When something expires, such as `in 14 minutes` or `3 days ago`.
+pub fn relative_time(seconds: i64) -> String {
+    if seconds < 0 {
+        format!("{} ago", time_span(seconds.saturating_neg()))
+    } else {
+        format!("in {}", time_span(seconds))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relative_time_has_a_fitting_unit() {
+        for (seconds, expected) in [
+            (840, "in 14 minutes"),
+            (364 * 86_400, "in 364 days"),
+            (-7200, "2 hours ago"),
+        ] {
+            assert_eq!(relative_time(seconds), expected);
+        }
+    }
+}

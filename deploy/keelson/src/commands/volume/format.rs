@@ -3,6 +3,8 @@
 use jiff::Timestamp;
 use local_volumes::Progress;
 
+use crate::system::output;
+
 pub(super) fn size(bytes: u64) -> String {
     let mut number = bytes as f64;
     let mut unit = "B";
@@ -18,13 +20,10 @@ pub(super) fn size(bytes: u64) -> String {
 
 pub(super) fn age(time: Timestamp, now: Timestamp) -> String {
     let seconds = now.duration_since(time).as_secs();
-    match seconds {
-        ..-60 => "in the future".to_owned(),
-        -60..120 => format!("{} seconds old", seconds.max(0)),
-        120..7200 => format!("{} minutes old", seconds / 60),
-        7200..172_800 => format!("{} hours old", seconds / 3600),
-        172_800.. => format!("{} days old", seconds / 86_400),
+    if seconds < -60 {
+        return "in the future".to_owned();
     }
+    format!("{} old", output::time_span(seconds.max(0)))
 }
 
 pub(super) fn progress(progress: Progress) -> String {
