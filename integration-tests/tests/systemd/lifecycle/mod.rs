@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use clients::History;
 use fleet::{CERTIFICATE_LIFETIME, Fleet};
 use invariants::Baselines;
-use plan::{FIRST_CONTROL_PLANE, FIRST_WORKER, Role, Step};
+use plan::{Action, FIRST_CONTROL_PLANE, FIRST_WORKER, Role, Step};
 use testing::env_number;
 
 use crate::machine::Machine;
@@ -73,8 +73,8 @@ impl Run {
     }
 
     /// On a fast machine, the steps end before the certificates have expired three times.
-    fn outlast_certificates(&mut self, started: Instant) {
-        while started.elapsed() < 3 * CERTIFICATE_LIFETIME {
+    fn outlast_certificates(&mut self, short_since: Instant) {
+        while short_since.elapsed() < 3 * CERTIFICATE_LIFETIME {
             std::thread::sleep(Duration::from_mins(1));
             self.check_invariants();
         }
@@ -97,14 +97,18 @@ fn cluster_survives_a_year_of_operation() {
     let mut begun = 0;
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         run.install();
+        let mut short_since = started;
         for step in &plan.steps {
+            if step.action == Action::Configure {
+                short_since = Instant::now();
+            }
             begun += 1;
             let total = plan.steps.len();
             eprintln!("--- {:.0?}, step {begun} of {total}: {step:?}", started.elapsed());
             run.run_step(begun, *step);
         }
         if only.is_empty() {
-            run.outlast_certificates(started);
+            run.outlast_certificates(short_since);
         }
         eprintln!("--- {:.0?}, done", started.elapsed());
     }));
