@@ -585,6 +585,7 @@ impl AcmeController {
                 message: format!("cannot write the Secret: {error}"),
                 retry_after: None,
                 is_transient: true,
+                is_bad_nonce: false,
             }),
         }
     }
@@ -611,6 +612,9 @@ impl AcmeController {
                 (EventType::Normal, "CertificateIssued", text)
             }
             Err(error) => {
+                if error.is_bad_nonce {
+                    tries.discount_bad_nonce(Timestamp::now());
+                }
                 if let Some(retry_after) = error.retry_after {
                     tries.postpone(retry_after, Timestamp::now());
                 }

@@ -30,12 +30,24 @@ const RENEWAL_INFO_INTERVAL: SignedDuration = SignedDuration::from_hours(6);
 const RENEWAL_INFO_INTERVAL_BOUNDS: (SignedDuration, SignedDuration) =
     (SignedDuration::from_mins(1), SignedDuration::from_hours(24));
 
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u32) -> bool {
+    *number == 0
+}
+
+fn backoff(attempts: u32) -> SignedDuration {
+    (INITIAL_BACKOFF * 2_i32.pow(attempts.saturating_sub(1).min(16))).min(MAX_BACKOFF)
+}
+
 /// The orders for one Secret so far. Successful ones count too, so that repeatedly deleting a Secret backs off as well.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct OrderAttempts {
     /// A digest of the hosts and settings. The backoff applies only while they are unchanged.
     pub request: String,
     pub count: u32,
+    /// The attempts that ended with a bad nonce, which `count` leaves out.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub bad_nonces: u32,
     /// The earliest time for the next attempt.
     pub next: Timestamp,
     /// The last error.
@@ -57,15 +69,22 @@ impl OrderAttempts {
         self.next = self.next.max(allowed.unwrap_or(now));
     }
 
+    /// The CA counts no failure, so the same challenge is tried again after seconds instead of minutes.
+    pub(crate) fn discount_bad_nonce(&mut self, now: Timestamp) {
+        self.count = self.count.saturating_sub(1);
+        self.bad_nonces = self.bad_nonces.saturating_add(1);
+        self.next = now.checked_add(backoff(self.bad_nonces) / 60).unwrap_or(self.next);
+    }
+
     /// Adds an attempt to the earlier ones for the same request.
     pub(crate) fn with_attempt(before: Option<&Self>, request: &str, now: Timestamp) -> Self {
         let before = before.filter(|tries| !tries.is_expired(now));
         let count = before.map_or(0, |tries| tries.count).saturating_add(1);
-        let pause = (INITIAL_BACKOFF * 2_i32.pow((count - 1).min(16))).min(MAX_BACKOFF);
         Self {
             request: request.to_owned(),
             count,
-            next: now.checked_add(pause).unwrap_or(Timestamp::MAX),
+            bad_nonces: before.map_or(0, |tries| tries.bad_nonces),
+            next: now.checked_add(backoff(count)).unwrap_or(Timestamp::MAX),
             why: String::new(),
             issued: None,
         }
@@ -551,6 +570,17 @@ mod tests {
             at("2026-01-02T00:00:00Z"),
         );
         assert_eq!(action, CertificateAction::Later(MAX_REQUEUE_DELAY.unsigned_abs()));
+    }
+
+    #[test]
+    fn bad_nonces_have_their_own_short_backoff() {
+        let now = Timestamp::UNIX_EPOCH;
+        let mut attempts = None;
+        for expected in [5, 10, 20] {
+            let next = attempts.insert(OrderAttempts::with_attempt(attempts.clone().as_ref(), "request", now));
+            next.discount_bad_nonce(now);
+            assert_eq!((next.next.as_second(), next.count), (expected, 0));
+        }
     }
 
     #[test]

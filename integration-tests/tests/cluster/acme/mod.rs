@@ -27,7 +27,7 @@ impl ChildGuard {
         let mut command = Command::new(integration_tests::program("keelson"));
         command.args(["local", "exec", "--dir"]).arg(cluster.dir());
         command.args(["node-1", "--"]).arg(program).args(arguments);
-        // By default Pebble rejects good nonces at random. Three in a row fail an order, whose next attempt comes after 5 minutes.
+        // By default Pebble rejects good nonces at random. Three in a row fail an order, which changes the events.
         command.env("PEBBLE_WFE_NONCEREJECT", "0");
         command.env("PEBBLE_VA_NOSLEEP", "1").stdout(log).stderr(error);
         Self(command.spawn().expect("start a program"))
