@@ -252,7 +252,12 @@ impl GarbageCollector {
         }
         for (uid, path) in cgroups.into_iter().filter(|(uid, _)| is_gone(uid)) {
             tracing::info!(uid, "removing the cgroup of a deleted pod");
+            let pods = pods.clone();
             removals.push(self.removal(&format!("the cgroup of pod {uid}"), |targets| async move {
+                // A static pod may have returned while this waited for its turn, and would be killed.
+                if pods.uids().contains(&uid) {
+                    return Ok(());
+                }
                 Ok(tokio::task::spawn_blocking(move || targets.cgroups.remove(&path)).await??)
             }));
         }

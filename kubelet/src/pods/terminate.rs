@@ -118,8 +118,7 @@ impl PodWorker {
         let mut pauses = CGROUP_REMOVAL_PAUSES.into_iter();
         loop {
             let (cgroups, path) = (self.deps.cgroups.clone(), self.deps.cgroups.pod_path(&self.pod));
-            // A runtime that crashes while it creates a container leaves processes that it no longer knows about.
-            let remove = move || cgroups.remove(&path).inspect_err(|_| cgroups.kill_processes(&path));
+            let remove = move || cgroups.remove(&path);
             match (tokio::task::spawn_blocking(remove).await?, pauses.next()) {
                 (Err(_), Some(pause)) => tokio::time::sleep(pause).await,
                 (removed, _) => return Ok(removed?),

@@ -468,7 +468,7 @@ impl CgroupManager {
     }
 
     /// Kills the processes in a cgroup and below it.
-    pub(crate) fn kill_processes(&self, path: &Path) {
+    fn kill_processes(&self, path: &Path) {
         let pids: BTreeSet<i32> = self.directories(path).iter().flat_map(|it| processes(it)).collect();
         // A process of another PID namespace is listed as 0, which would signal the kubelet's own group.
         for pid in pids.into_iter().filter(|pid| *pid > 0) {
@@ -477,8 +477,14 @@ impl CgroupManager {
         }
     }
 
-    /// Removes a cgroup recursively. Fails with `EBUSY` while it has processes; a missing cgroup is not an error.
+    /// Removes a cgroup recursively; a missing one is not an error. If it has processes, this kills them and fails with
+    /// `EBUSY`, so that a later attempt succeeds. A runtime that crashes while it creates a container leaves such
+    /// processes.
     pub fn remove(&self, path: &Path) -> Result<()> {
+        self.remove_if_empty(path).inspect_err(|_| self.kill_processes(path))
+    }
+
+    fn remove_if_empty(&self, path: &Path) -> Result<()> {
         let directories = self.directories(path);
         if self.driver == CgroupDriver::Systemd && directories.iter().any(|directory| directory.exists()) {
             if let Some(busy) = directories.iter().find(|directory| !processes(directory).is_empty()) {
