@@ -44,6 +44,23 @@ async fn hooks_run_concurrently_and_readiness_is_reported_until_exit() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pre_stop_hook_runs_during_an_exec_probe() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    let host = node.deps.node.root.join("host");
+    let spec = json!({"terminationGracePeriodSeconds": 15,
+        "volumes": [{"name": "host", "hostPath": {"path": host, "type": "DirectoryOrCreate"}}],
+        "containers": [{"name": "main", "command": ["sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.1; done"],
+            "livenessProbe": {"exec": {"command": ["sh", "-c", "touch /host/probe; sleep 50"]}, "timeoutSeconds": 60},
+            "lifecycle": {"preStop": {"exec": {"command": ["touch", "/host/hook"]}}},
+            "volumeMounts": [{"name": "host", "mountPath": "/host"}]}]});
+    node.apply(pod("probed", spec)?);
+    node.eventually("the probe", || host.join("probe").exists()).await?;
+    node.delete("uid-probed", 15).await?;
+    assert!(host.join("hook").exists());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn replacement_of_a_force_deleted_pod_is_admitted() -> anyhow::Result<()> {
     let (_containerd, node) = kubelet().await?;
     let spec = json!({"terminationGracePeriodSeconds": 3,
