@@ -21,7 +21,7 @@ use crate::queue::QueuedPod;
 use crate::reserve::PodReservation;
 use crate::scheduler::{BindError, SchedulerInput};
 use crate::write_queue::{self, QueuedWrite, WriteLimits};
-use crate::{binding_conditions, device_binding, volume_binding};
+use crate::{binding_conditions, device_binding, pending_status, volume_binding};
 
 const LIMITS: WriteLimits = WriteLimits {
     calls: 32,
@@ -101,7 +101,13 @@ impl Binder {
 
     async fn prepare_and_bind(&self, order: BindRequest) {
         let pod = &*order.queued.pod;
+        // Tells an autoscaler and the next leader that the node is taken while the pod waits.
+        if !order.reserved.is_ready() {
+            self.write_nomination(&order, Some(&order.node)).await;
+        }
         if let Err(why) = self.pre_bind(&order).await {
+            // The next attempt must be free to choose another node.
+            self.write_nomination(&order, None).await;
             tracing::info!(pod = %pod.key, node = %order.node, why, "pod is not ready to be bound");
             self.report_failure(&order, why);
             return self.send_outcome(&order, Err(BindError::Failed));
@@ -112,6 +118,16 @@ impl Binder {
                 let refused = |why| api::Error::internal(why);
                 self.record_outcome(&order, outcome.map_err(refused));
             }
+        }
+    }
+
+    /// The nomination is only a hint, so a failure does not stop the binding.
+    async fn write_nomination(&self, order: &BindRequest, node: Option<&str>) {
+        let pod = &order.queued.pod;
+        let _permit = self.claim_write_permit(order).await;
+        let status = serde_json::json!({"nominatedNodeName": node});
+        if let Err(error) = pending_status::patch_if_pending(&self.client, pod, &status).await {
+            tracing::debug!(pod = %pod.key, %error, "cannot write the nominated node");
         }
     }
 
@@ -265,7 +281,8 @@ impl Binder {
         let _ = self.explanations.send(SchedulingFailure {
             pod,
             why,
-            is_promised: true,
+            // The node is released, so its nomination must go.
+            is_promised: false,
             is_error: true,
         });
     }

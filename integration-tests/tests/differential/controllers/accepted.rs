@@ -174,11 +174,4 @@ pub const ACCEPTED: &[Rule<ScenarioName>] = &[
 ];
 
 /// Bugs of ours that are not fixed yet.
-pub const OPEN: &[Rule<ScenarioName>] = &[Rule {
-    reason: "a pod that waits for its devices or volumes before it is bound has no nominated node",
-    when: |_, difference| difference.ours.is_null(),
-    targets: &[
-        ("attached", Leaf("pods[waiting].status.nominatedNodeName")),
-        ("capacity", Leaf("pods[late].status.nominatedNodeName")),
-    ],
-}];
+pub const OPEN: &[Rule<ScenarioName>] = &[];
