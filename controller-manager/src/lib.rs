@@ -21,6 +21,7 @@ mod replacement_backoff;
 mod selecting;
 mod semantic;
 pub mod setup;
+mod storage_metrics;
 mod volume_metrics;
 
 use std::net::TcpListener;
@@ -112,6 +113,7 @@ fn controllers(
     let mut setup = ControllerSetup::new(client, config, metrics, shutdown);
     setup.heartbeats = heartbeats;
     controllers::start(&mut setup, &names);
+    storage_metrics::start(&mut setup, registry);
     volume_metrics::start(&mut setup, registry);
     setup
 }

@@ -40,6 +40,7 @@ use crate::controllers::ingress_informers::IngressInformers;
 use crate::controllers::node_heartbeats::NodeHeartbeats;
 use crate::controllers::{attach_detach, persistent_volume, trust_bundle_publisher};
 use crate::label_index::{self, LABEL};
+use crate::storage_metrics::StorageCounters;
 use crate::{custom_resources, ownership, pods};
 
 /// The index by [`ownership::index`].
@@ -311,6 +312,7 @@ pub struct ControllerSetup {
     pub ingress_informers: IngressInformers,
     pub shutdown: Shutdown,
     pub(crate) heartbeats: Arc<NodeHeartbeats>,
+    pub(crate) storage_counters: StorageCounters,
     metrics: WorkqueueMetrics,
     /// Reports exhausted write budgets. A separate recorder, because a stuck object has exhausted its event rate limit
     /// with its controller.
@@ -329,6 +331,7 @@ impl ControllerSetup {
             config,
             shutdown,
             heartbeats: Arc::default(),
+            storage_counters: StorageCounters::new(),
             metrics,
             reconciled: Arc::new(PlanLog::for_successes("reconcile objects")),
             tasks: Vec::new(),

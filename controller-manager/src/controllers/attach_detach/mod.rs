@@ -16,12 +16,13 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType, Patch};
 use controller::{Action, Error, Queue};
 use parking_lot::Mutex;
+use prometheus::IntCounterVec;
 use serde_json::json;
 
 use self::pending::PendingAttachments;
 use self::plan::{DesiredVolume, NodeVolumeState, StorageLookup, volume_of};
 use crate::cached_pod::CachedPod;
-use crate::setup::{ControllerSetup, NODE};
+use crate::setup::{Caches, ControllerSetup, NODE};
 use crate::{disrupt, pods};
 
 pub(crate) const VOLUME_INDEX: &str = "volume";
@@ -55,18 +56,16 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     });
     let client = setup.client.clone();
     let events = setup.events("attachdetach-controller");
+    let forced_detaches = setup.storage_counters.forced_detaches.clone();
     setup.run("attach_detach", queue, 4, move |caches| {
         let attacher = Arc::new(AttachDetachController {
             client,
             events,
+            forced_detaches,
+            caches: StorageCaches::new(&caches),
             pods: caches.pods,
             nodes: caches.nodes,
             attachments: caches.volume_attachments,
-            caches: StorageCaches {
-                claims: caches.persistent_volume_claims,
-                volumes: caches.persistent_volumes,
-                drivers: caches.csi_drivers,
-            },
             unused: Mutex::default(),
             pending: Mutex::default(),
             gone,
@@ -76,6 +75,27 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             async move { attacher.reconcile(&key.name).await }
         }
     });
+}
+
+/// The volumes that pods need attached, once for each node.
+pub(crate) fn desired_volumes(caches: &Caches) -> impl Iterator<Item = Arc<PersistentVolume>> {
+    let storage = StorageCaches::new(caches);
+    let nodes = caches.nodes.list().into_iter();
+    nodes
+        .flat_map(move |node| plan::desired_volumes(&caches.pods.by_index(NODE, node.name()), &storage).into_values())
+        .map(|desired| desired.volume)
+}
+
+/// The volumes that are attached, once for each node.
+pub(crate) fn attached_volumes(caches: &Caches) -> impl Iterator<Item = Arc<PersistentVolume>> {
+    let attachments = caches.volume_attachments.list().into_iter();
+    attachments
+        .filter(|attachment| attachment.status.as_ref().is_some_and(|status| status.attached))
+        .filter_map(|attachment| {
+            caches
+                .persistent_volumes
+                .get(&ObjectKey::new("", volume_of(&attachment)?))
+        })
 }
 
 fn enqueue_node<K: Object>(
@@ -98,6 +118,16 @@ struct StorageCaches {
     drivers: Cache<CSIDriver>,
 }
 
+impl StorageCaches {
+    fn new(caches: &Caches) -> Self {
+        Self {
+            claims: caches.persistent_volume_claims.clone(),
+            volumes: caches.persistent_volumes.clone(),
+            drivers: caches.csi_drivers.clone(),
+        }
+    }
+}
+
 impl StorageLookup for StorageCaches {
     fn claim(&self, namespace: &str, name: &str) -> Option<Arc<PersistentVolumeClaim>> {
         self.claims.get(&ObjectKey::new(namespace, name))
@@ -115,6 +145,7 @@ impl StorageLookup for StorageCaches {
 struct AttachDetachController {
     client: Client,
     events: EventRecorder,
+    forced_detaches: IntCounterVec,
     pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     attachments: Cache<VolumeAttachment>,
@@ -204,6 +235,9 @@ impl AttachDetachController {
                 return Err(Error::client(format!("detach a volume from node {name}"))(error));
             }
             self.unused.lock().remove(attachment);
+            if let Some(reason) = plan::force_detach_reason(&seen, attachment) {
+                self.forced_detaches.with_label_values(&[reason]).inc();
+            }
         }
         self.update_node_status(node.as_deref(), &attachments).await?;
         let again = if plan.taken.is_empty() {

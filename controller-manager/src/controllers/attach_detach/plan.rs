@@ -160,6 +160,16 @@ pub(crate) fn plan(
     plan
 }
 
+/// Why an attachment is detached although its node has not released it, or `None` if it has.
+pub(crate) fn force_detach_reason(seen: &NodeVolumeState<'_>, attachment: &str) -> Option<&'static str> {
+    let attachment = seen.attachments.iter().find(|found| found.name() == attachment)?;
+    match seen.node.or(seen.last) {
+        Some(node) if !is_in_use(node, attachment) => None,
+        Some(node) if has_out_of_service_taint(node) => Some("out-of-service"),
+        _ => Some("timeout"),
+    }
+}
+
 pub(crate) fn volume_of(attachment: &VolumeAttachment) -> Option<&str> {
     attachment.spec.source.persistent_volume_name.as_deref()
 }
@@ -408,6 +418,12 @@ mod tests {
                 None => (vec![], None),
             };
             assert_eq!((plan.detach, plan.again), (detach, again), "{case}");
+            let reason = match case {
+                "given up" | "deleted after it was drained" => None,
+                "switched off" | "deleted after it was switched off" => Some("out-of-service"),
+                _ => Some("timeout"),
+            };
+            assert_eq!(force_detach_reason(&seen, &name), reason, "{case}");
         }
     }
 

@@ -21,6 +21,7 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType};
 use controller::{Action, Error};
 use jiff::Timestamp;
+use prometheus::IntCounterVec;
 
 pub use self::local_provisioner::PROVISIONER;
 
@@ -33,6 +34,7 @@ use super::storage_protection::claims_of;
 use crate::cached_pod::CachedPod;
 use crate::pods;
 use crate::setup::{ControllerSetup, NAMESPACE, enqueue};
+use crate::storage_metrics::plugin_name;
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
@@ -108,10 +110,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     });
     let (client, events) = (setup.client.clone(), setup.events("persistentvolume-controller"));
     let (recorder, waking) = (events.clone(), claims.clone());
+    let errors = setup.storage_counters.operation_errors.clone();
     setup.run("persistent_volume_claims", claims, 4, move |caches| {
         let binder = Arc::new(ClaimController {
             client,
             events,
+            errors,
             claims: caches.persistent_volume_claims,
             volumes: caches.persistent_volumes,
             classes: caches.storage_classes,
@@ -124,10 +128,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         }
     });
     let client = setup.client.clone();
+    let errors = setup.storage_counters.operation_errors.clone();
     setup.run("persistent_volumes", volumes, 4, move |caches| {
         let volume_manager = Arc::new(VolumeController {
             client,
             events: recorder,
+            errors,
             claims: caches.persistent_volume_claims,
             volumes: caches.persistent_volumes,
             nodes: caches.nodes,
@@ -168,6 +174,7 @@ pub(crate) fn bound_volume(
 struct ClaimController {
     client: Client,
     events: EventRecorder,
+    errors: IntCounterVec,
     claims: Cache<PersistentVolumeClaim>,
     volumes: Cache<PersistentVolume>,
     classes: Cache<StorageClass>,
@@ -351,7 +358,7 @@ impl ClaimController {
                 _ => Ok(Action::Done),
             },
             Err(why) => {
-                self.events.event(claim, EventType::Warning, "ProvisioningFailed", why);
+                self.report_provisioning_failure(claim, class, why);
                 Ok(Action::RequeueAfter(DATA_SOURCE_RETRY_INTERVAL))
             }
         }
@@ -361,10 +368,7 @@ impl ClaimController {
     async fn provision(&self, claim: &PersistentVolumeClaim, class: &StorageClass) -> Result<(), Error> {
         let chosen = claim.annotations().get(SELECTED_NODE);
         let node = chosen.and_then(|name| self.nodes.get(&ObjectKey::new("", name.as_str())));
-        let refused = |message: String| {
-            self.events
-                .event(claim, EventType::Warning, "ProvisioningFailed", message);
-        };
+        let refused = |message: String| self.report_provisioning_failure(claim, class, message);
         let Some(node) = node else {
             if chosen.is_none() {
                 refused(format!(
@@ -400,11 +404,16 @@ impl ClaimController {
                 Ok(Action::Done)
             }
             Err(message) => {
-                self.events
-                    .event(claim, EventType::Warning, "ProvisioningFailed", message);
+                self.report_provisioning_failure(claim, class, message);
                 Ok(Action::RequeueAfter(NFS_RETRY_INTERVAL))
             }
         }
+    }
+
+    fn report_provisioning_failure(&self, claim: &PersistentVolumeClaim, class: &StorageClass, message: String) {
+        self.errors.with_label_values(&[&class.provisioner, "provision"]).inc();
+        self.events
+            .event(claim, EventType::Warning, "ProvisioningFailed", message);
     }
 
     async fn create_volume(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<(), Error> {
@@ -426,6 +435,7 @@ impl ClaimController {
 struct VolumeController {
     client: Client,
     events: EventRecorder,
+    errors: IntCounterVec,
     claims: Cache<PersistentVolumeClaim>,
     volumes: Cache<PersistentVolume>,
     nodes: Cache<Node>,
@@ -456,11 +466,16 @@ impl VolumeController {
             volume::VolumeAction::Release(ReclaimAction::Recycle) => return self.recycle(&volume).await,
             volume::VolumeAction::Release(ReclaimAction::Fail { reason, message }) => {
                 if self.set_phase(&volume, "Failed", &message).await? {
-                    self.events.event(&*volume, EventType::Warning, reason, message);
+                    self.report_reclaim_failure(&volume, reason, &message);
                 }
             }
         }
         Ok(action)
+    }
+
+    fn report_reclaim_failure(&self, volume: &PersistentVolume, reason: &str, message: &str) {
+        self.errors.with_label_values(&[&plugin_name(volume), "delete"]).inc();
+        self.events.event(volume, EventType::Warning, reason, message);
     }
 
     /// Labels the volume with the node that is to delete it, if any. Returns whether that changed.
@@ -473,8 +488,7 @@ impl VolumeController {
             if node.is_none() {
                 let message =
                     "no ready node can remove the NFS directory: start or upgrade a node that can use this volume";
-                self.events
-                    .event(volume, EventType::Warning, "VolumeFailedDelete", message);
+                self.report_reclaim_failure(volume, "VolumeFailedDelete", message);
             }
         }
         let Some(assigned) = nfs_deletion::assigned_to(volume, node) else {
