@@ -142,6 +142,8 @@ where
 {
     init_log(log);
     files::raise_limit();
+    #[cfg(target_env = "gnu")]
+    crate::malloc::fix_thresholds();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name(name)

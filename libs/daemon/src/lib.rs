@@ -21,6 +21,8 @@ pub mod hop_headers;
 pub mod http;
 pub mod http_client;
 mod journal;
+#[cfg(target_env = "gnu")]
+mod malloc;
 pub mod metrics;
 pub mod notify;
 pub mod pem;

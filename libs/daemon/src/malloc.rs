@@ -1,0 +1,36 @@
+//! Makes glibc's malloc return large blocks to the kernel.
+//!
+//! By default it raises its thresholds to fit the largest block that was ever freed. After one image import or one
+//! large rule set, each thread's arena would keep up to 64 MiB of free memory for good.
+
+/// Larger blocks get their own mapping.
+const MMAP_THRESHOLD_BYTES: libc::c_int = 1 << 20;
+/// An arena shrinks once this much at its end is free.
+const TRIM_THRESHOLD_BYTES: libc::c_int = 2 * MMAP_THRESHOLD_BYTES;
+
+/// Call it before any thread starts.
+pub(crate) fn fix_thresholds() {
+    // SAFETY: mallopt takes integers and only changes when memory is returned.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::hint::black_box;
+
+    use super::*;
+
+    #[test]
+    fn large_block_gets_its_own_mapping_after_a_larger_one_was_freed() {
+        const SIZE: usize = 10 << 20;
+        fix_thresholds();
+        drop(black_box(Vec::<u8>::with_capacity(2 * SIZE)));
+        let _block = black_box(Vec::<u8>::with_capacity(SIZE));
+        // SAFETY: mallinfo2 only reads the allocator's counters.
+        let mapped = unsafe { libc::mallinfo2() }.hblkhd;
+        assert!(mapped >= SIZE, "{mapped}");
+    }
+}
