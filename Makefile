@@ -15,7 +15,7 @@ SUITE := PYTHONPATH=.ci:integration-tests:integration-tests/upstream python3 -B 
 TOOLS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/keelson/tools
 
 .PHONY: help up down status build packages release python test test-unit test-full test-tools conformance verify fix generate docs bench
-.PHONY: test-kernel test-upgrade simulate judge rivals beside chaos conformance-gateway test-ecosystem
+.PHONY: test-kernel test-upgrade simulate judge rivals beside chaos conformance-gateway test-ecosystem qualify qualify-report
 
 help:
 	@echo 'make up          start a local cluster with a sample application (NODES=1 CONTROL_PLANES=1 DIR=.keelson PROFILE=quick)'
@@ -30,6 +30,8 @@ help:
 	@echo 'make test-tools  install the third-party tools of make test, or those in TOOLS='
 	@echo 'make conformance run the Kubernetes conformance suite on a local cluster (PART= FOCUS=)'
 	@echo 'make conformance-gateway  run the Gateway API conformance suite on a local cluster (FOCUS=)'
+	@echo 'make qualify     run every suite on this commit, or those in PART=, and resume an earlier run'
+	@echo 'make qualify-report  print the table of make qualify'
 	@echo 'make generate    regenerate the schema and feature gate tables from the Kubernetes Go modules'
 	@echo 'make verify      check formatting, lints, types and dependencies'
 	@echo 'make fix         format the Rust code and apply the fixes that clippy suggests'
@@ -130,6 +132,12 @@ conformance-gateway: python
 test-ecosystem: python
 	cargo build --profile $(PROFILE) --locked
 	@$(SUITE) ecosystem --programs $(TARGET)/$(PROFILE) $(ONLY)
+
+qualify: python
+	@$(SUITE) qualify $(PART)
+
+qualify-report: python
+	@$(SUITE) qualify --report
 
 # The schema table and the feature gate table, from the Kubernetes modules that integration-tests/upstream/go.mod pins.
 generate: python

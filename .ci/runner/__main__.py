@@ -133,6 +133,7 @@ def main() -> int:
     else:
         run.test({name: parts.FULL[name] for name in names or parts.FULL}, with_lints=False)
     print(run.report.format(run.elapsed()), flush=True)
+    run.report.outcome().publish()
     return 0 if run.report.succeeded() else 1
 
 

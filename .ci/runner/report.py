@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from xml.etree import ElementTree
 
+from .outcome import Outcome
+
 SLOWEST_SHOWN = 10
 
 
@@ -42,6 +44,14 @@ class Report:
 
     def succeeded(self) -> bool:
         return not self.failed_tests() and not self.failed_phases()
+
+    def outcome(self) -> Outcome:
+        return Outcome(
+            passed=[str(result) for result in self.results if result.passed],
+            failed=[str(result) for result in self.results if not result.passed] + self.failed_phases(),
+            flaky=[str(result) for result in self.flaky],
+            skipped=self.skipped,
+        )
 
     def format(self, total_seconds: float) -> str:
         lines = ["", "Slowest tests"] if self.results else []

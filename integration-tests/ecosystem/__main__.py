@@ -10,6 +10,7 @@ from pathlib import Path
 
 from conformance import registry
 from runner import isolation, tools
+from runner.outcome import Outcome
 from runner.paths import ROOT, TOOLS_DIR
 
 from .cluster import KUBECTL, Cluster, layer
@@ -81,6 +82,7 @@ def run(selected: dict[str, Scenario], arguments: argparse.Namespace, scratch: P
     print(
         *(f"FAILED {name}" for name in failed), f"{len(selected) - len(failed)} passed, {len(failed)} failed", sep="\n"
     )
+    Outcome([name for name in selected if name not in failed], failed).publish()
     return not failed
 
 

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from runner import isolation, tools
+from runner.outcome import Outcome
 from runner.paths import ROOT, TOOLS_DIR
 
 from . import images, registry, specs
@@ -116,6 +117,7 @@ def run_part(name: str, arguments: argparse.Namespace, scratch: Path, hosts: set
 
 def run(arguments: argparse.Namespace, scratch: Path) -> bool:
     summary, succeeded = [], True
+    outcome = Outcome()
     with registry.running(scratch):
         print("==> building the images", flush=True)
         hosts = fill_registry(scratch)
@@ -126,9 +128,14 @@ def run(arguments: argparse.Namespace, scratch: Path) -> bool:
                 print(f"FAILED {spec.name}\n    {' '.join(spec.message.split())[:300]}")
             summary.append(f"{name}: {counts} in {(time.monotonic() - started) / 60:.0f} min")
             print(summary[-1], flush=True)
+            outcome.passed += [spec.name for spec in counts.passed]
+            outcome.failed += [spec.name for spec in counts.failed]
+            outcome.skipped += len(counts.skipped)
+            outcome.excluded += len(counts.excluded)
             # A cluster that makes a conformance spec skip itself does not conform.
             succeeded &= not counts.failed and not (name in specs.CONFORMANCE and counts.skipped)
     print("==> results", *summary, sep="\n")
+    outcome.publish()
     return succeeded
 
 

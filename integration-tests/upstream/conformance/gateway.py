@@ -10,6 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 from runner import isolation, tools
+from runner.outcome import Outcome
 from runner.paths import ROOT, TOOLS_DIR
 
 from . import registry
@@ -95,6 +96,8 @@ def run(programs: Path, scratch: Path) -> bool:
             print(result, name)
     counts = Counter(result for result, _ in results)
     print(f"{counts['PASS']} passed, {counts['FAIL']} failed, {counts['SKIP']} skipped")
+    passed, failed = ([name for result, name in results if result == wanted] for wanted in ("PASS", "FAIL"))
+    Outcome(passed, failed, skipped=counts["SKIP"]).publish()
     return status == 0 and counts["PASS"] > 0
 
 

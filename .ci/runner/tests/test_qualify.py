@@ -1,0 +1,59 @@
+import tempfile
+import unittest
+from pathlib import Path
+
+from qualify import results, suites
+
+from runner import parts
+from runner.outcome import Outcome
+
+OLD, NEW = "a" * 40, "b" * 40
+PASSED = results.Attempt(NEW, 0, 60, Outcome(["one", "two"]))
+FAILED = results.Attempt(NEW, 2, 120, Outcome(["one"], ["two"]))
+RETRIED = results.Attempt(NEW, 0, 60, Outcome(["one"], ["two"], flaky=["two"]))
+EMPTY = results.Attempt(NEW, 0, 0, Outcome())
+EARLIER = results.Attempt(OLD, 0, 60, Outcome(["one"]))
+
+
+class QualifyTest(unittest.TestCase):
+    def test_only_a_first_run_on_this_commit_qualifies(self):
+        for attempts, verdict, qualifies, remains in [
+            ([], "not run", False, True),
+            ([PASSED], "passed", True, False),
+            ([EARLIER], "passed", False, True),
+            ([FAILED], "FAILED", False, True),
+            ([EMPTY], "FAILED", False, True),
+            ([FAILED, PASSED], "flaky", False, False),
+            ([RETRIED], "flaky", False, False),
+        ]:
+            recorded = {"a": attempts}
+            self.assertEqual(results.verdict(attempts), verdict)
+            self.assertEqual(results.is_qualified(["a"], recorded, NEW), qualifies, attempts)
+            self.assertEqual(results.remaining(["a"], recorded, NEW), ["a"] * remains, attempts)
+
+    def test_failed_suites_run_again_after_the_others(self):
+        self.assertEqual(results.remaining(["a", "b"], {"a": [FAILED]}, NEW), ["b", "a"])
+
+    def test_table_has_the_counts_of_the_first_run(self):
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory, "results.json")
+            results.save({"a": [FAILED, PASSED], "b": [EARLIER], "c": [FAILED]}, path)
+            lines = results.table(["a", "b", "c", "d"], results.load(path), NEW).splitlines()
+        self.assertEqual(
+            [" ".join(line.replace("|", "").split()) for line in lines[2:]],
+            [
+                *("a bbbbbbbb flaky 1 1 0 0 2", "b aaaaaaaa (other) passed 1 0 0 0 1", "c bbbbbbbb FAILED 1 1 0 0 2"),
+                *("d not run", "", "* Flaky in a: two", "* Failed in c: two", "", "Commit bbbbbbbb is not qualified."),
+            ],
+        )
+
+    def test_suites_are_selected_by_name_or_group(self):
+        names = list(suites.all_suites(NEW))
+        self.assertEqual(suites.select(names, ["full"]), [f"full/{part}" for part in parts.FULL])
+        self.assertEqual(suites.select(names, ["ecosystem/flux", "test"]), ["test", "ecosystem/flux"])
+        self.assertNotIn("conformance-gateway", suites.select(names, ["conformance"]))
+        self.assertRaises(ValueError, suites.select, names, ["chaos"])
+
+    def test_callers_filters_do_not_reach_a_suite(self):
+        environment = {"MAKEFLAGS": "PART=full", "KEELSON_SKIP": "k9s", "FOCUS": "x", "CARGO_TARGET_DIR": "t"}
+        self.assertEqual(suites.clean_environment(environment), {"CARGO_TARGET_DIR": "t"})

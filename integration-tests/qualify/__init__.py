@@ -1,0 +1,1 @@
+"""`make qualify`: runs every suite on one commit, and prints one table."""

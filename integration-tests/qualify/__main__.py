@@ -1,0 +1,69 @@
+"""Runs the suites that remain, and records each one when it ends, so that an interrupted run resumes."""
+
+import argparse
+import json
+import os
+import subprocess
+import time
+
+from runner import isolation
+from runner.outcome import FILE_VARIABLE, Outcome
+from runner.paths import ROOT
+
+from . import results, suites
+
+DIRECTORY = ROOT / "target" / "qualify"
+RESULTS = DIRECTORY / "results.json"
+
+
+def git(*arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).strip()
+
+
+def require_clean(commit: str) -> None:
+    if git("status", "--porcelain") or git("rev-parse", "HEAD") != commit:
+        raise ValueError(f"the working tree differs from {commit[:8]}: commit your changes, and run this again")
+
+
+def run_suite(name: str, arguments: list[str], commit: str, number: int) -> results.Attempt:
+    log = DIRECTORY / f"{name.replace('/', '-')}-{number}.log"
+    outcome_file = DIRECTORY / "outcome.json"
+    outcome_file.unlink(missing_ok=True)
+    environment = {**suites.clean_environment(os.environ), FILE_VARIABLE: str(outcome_file), "KEELSON_MAX_FLAKY": "3"}
+    print(f"    make {' '.join(arguments)}; the log is {log}", flush=True)
+    started = time.monotonic()
+    with log.open("w") as output:
+        status = subprocess.call(["make", *arguments], cwd=ROOT, env=environment, stdout=output, stderr=output)
+    outcome = Outcome(**json.loads(outcome_file.read_text())) if outcome_file.exists() else Outcome()
+    return results.Attempt(commit, status, time.monotonic() - started, outcome)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="qualify")
+    parser.add_argument("--report", action="store_true", help="only print the table")
+    parser.add_argument("names", nargs="*", help="suites, or groups of them")
+    arguments = parser.parse_args()
+    commit = git("rev-parse", "HEAD")
+    commands = suites.all_suites(commit)
+    selected = suites.select(list(commands), [name for word in arguments.names for name in word.split(",")])
+    DIRECTORY.mkdir(parents=True, exist_ok=True)
+    recorded = results.load(RESULTS)
+    pending = [] if arguments.report else results.remaining(selected, recorded, commit)
+    for position, name in enumerate(pending, 1):
+        require_clean(commit)
+        print(f"==> {name} ({position} of {len(pending)})", flush=True)
+        earlier = results.on_commit(recorded, name, commit)
+        attempt = run_suite(name, commands[name], commit, len(earlier) + 1)
+        require_clean(commit)
+        recorded[name] = [*earlier, attempt]
+        results.save(recorded, RESULTS)
+        print(f"    {results.verdict(recorded[name])}", flush=True)
+    print(results.table(list(commands), recorded, commit))
+    return 0 if arguments.report or results.is_qualified(selected, recorded, commit) else 1
+
+
+if __name__ == "__main__":
+    try:
+        isolation.exit_with(main)
+    except KeyboardInterrupt:
+        raise SystemExit("interrupted; run the same command to resume") from None

@@ -1,0 +1,95 @@
+"""The recorded runs of the suites, which of them remain, and their table."""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from runner.outcome import Outcome
+
+HEADER = ("Suite", "Commit", "Result", "Passed", "Failed", "Skipped", "Excluded", "Minutes")
+
+
+@dataclass(frozen=True)
+class Attempt:
+    commit: str
+    # Of its command. A suite can fail without a failed test, for example in its build.
+    status: int
+    seconds: float
+    outcome: Outcome
+
+    def succeeded(self) -> bool:
+        return self.status == 0 and bool(self.outcome.passed)
+
+
+# By suite, oldest first. All attempts of a suite are on the same commit.
+Results = dict[str, list[Attempt]]
+
+
+def load(path: Path) -> Results:
+    stored = json.loads(path.read_text()) if path.exists() else {}
+    return {
+        suite: [Attempt(**{**attempt, "outcome": Outcome(**attempt["outcome"])}) for attempt in attempts]
+        for suite, attempts in stored.items()
+    }
+
+
+def save(results: Results, path: Path) -> None:
+    temporary = path.with_suffix(".new")
+    temporary.write_text(json.dumps({suite: [asdict(each) for each in results[suite]] for suite in results}))
+    temporary.replace(path)
+
+
+def on_commit(results: Results, suite: str, commit: str) -> list[Attempt]:
+    return [attempt for attempt in results.get(suite, []) if attempt.commit == commit]
+
+
+def remaining(suites: list[str], results: Results, commit: str) -> list[str]:
+    """The suites that have not run on this commit, and then those that have failed on it."""
+    attempts = {suite: on_commit(results, suite, commit) for suite in suites}
+    failed = [suite for suite in suites if attempts[suite] and not attempts[suite][-1].succeeded()]
+    return [suite for suite in suites if not attempts[suite]] + failed
+
+
+def verdict(attempts: list[Attempt]) -> str:
+    if not attempts:
+        return "not run"
+    if not attempts[-1].succeeded():
+        return "FAILED"
+    return "flaky" if len(attempts) > 1 or attempts[0].outcome.flaky else "passed"
+
+
+def is_qualified(suites: list[str], results: Results, commit: str) -> bool:
+    return all(verdict(on_commit(results, suite, commit)) == "passed" for suite in suites)
+
+
+def problems(suite: str, attempts: list[Attempt]) -> list[str]:
+    """A test is flaky if it has both failed and passed."""
+    failed = {name for attempt in attempts for name in attempt.outcome.failed}
+    passed = {name for attempt in attempts for name in [*attempt.outcome.passed, *attempt.outcome.flaky]}
+    return [f"* {'Flaky' if name in passed else 'Failed'} in {suite}: {name}" for name in sorted(failed)]
+
+
+def table(suites: list[str], results: Results, commit: str) -> str:
+    """In Markdown. The counts are those of each suite's first run on its commit."""
+    rows: list[tuple[str, ...]] = [HEADER, ("---",) * len(HEADER)]
+    notes = []
+    for suite in suites:
+        attempts = results.get(suite, [])
+        if not attempts:
+            rows.append((suite, "", verdict(attempts), *[""] * 5))
+            continue
+        first, outcome = attempts[0], attempts[0].outcome
+        counts = (
+            len(outcome.passed),
+            len(outcome.failed),
+            outcome.skipped,
+            outcome.excluded,
+            round(first.seconds / 60),
+        )
+        shown_commit = first.commit[:8] + ("" if first.commit == commit else " (other)")
+        rows.append((suite, shown_commit, verdict(attempts), *map(str, counts)))
+        notes += problems(suite, attempts)
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ["| " + " | ".join(map(str.ljust, row, widths)) + " |" for row in rows]
+    summary = f"Commit {commit[:8]} is {'' if is_qualified(suites, results, commit) else 'not '}qualified."
+    return "\n".join([*lines, "", *notes, *([""] if notes else []), summary])

@@ -1,0 +1,42 @@
+"""Every suite, and the arguments of `make` that run it."""
+
+from collections.abc import Mapping
+
+from conformance import specs
+from ecosystem.scenario import discover
+from runner import parts
+
+# Make's own variables, and those of the Makefile that narrow a suite.
+MAKE_VARIABLES = ("MAKEFLAGS", "MFLAGS", "PART", "ONLY", "FILTER", "FOCUS", "SEED", "CASES", "LIVES", "ROUNDS")
+
+
+def all_suites(commit: str) -> dict[str, list[str]]:
+    # New for each commit, but the same in a rerun, which would otherwise make a real failure look flaky.
+    seed = f"SEED={int(commit[:7], 16)}"
+    return {
+        "test": ["test"],
+        **{
+            f"full/{name}": ["test-full", f"PART={name}", *([seed] if part.new_seed else [])]
+            for name, part in parts.FULL.items()
+        },
+        **{f"conformance/{name}": ["conformance", f"PART={name}"] for name in specs.PARTS},
+        "conformance-gateway": ["conformance-gateway"],
+        **{f"ecosystem/{name}": ["test-ecosystem", f"ONLY={name}"] for name in discover()},
+    }
+
+
+def select(suites: list[str], names: list[str]) -> list[str]:
+    """A name is a suite, or the group before its slash. No name selects all."""
+    for name in names:
+        if not any(name in (suite, suite.partition("/")[0]) for suite in suites):
+            raise ValueError(f"unknown suite {name!r}; `make qualify-report` lists them")
+    return [suite for suite in suites if not names or suite in names or suite.partition("/")[0] in names]
+
+
+def clean_environment(environment: Mapping[str, str]) -> dict[str, str]:
+    """Without the settings that leave out tests or substitute the programs of another commit."""
+    return {
+        name: value
+        for name, value in environment.items()
+        if not name.startswith("KEELSON_") and name not in MAKE_VARIABLES
+    }
