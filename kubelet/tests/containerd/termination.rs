@@ -51,7 +51,7 @@ async fn pre_stop_hook_runs_during_an_exec_probe() -> anyhow::Result<()> {
         "volumes": [{"name": "host", "hostPath": {"path": host, "type": "DirectoryOrCreate"}}],
         "containers": [{"name": "main", "command": ["sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.1; done"],
             "livenessProbe": {"exec": {"command": ["sh", "-c", "touch /host/probe; sleep 50"]}, "timeoutSeconds": 60},
-            "lifecycle": {"preStop": {"exec": {"command": ["touch", "/host/hook"]}}},
+            "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", "touch /host/hook"]}}},
             "volumeMounts": [{"name": "host", "mountPath": "/host"}]}]});
     node.apply(pod("probed", spec)?);
     node.eventually("the probe", || host.join("probe").exists()).await?;
