@@ -21,6 +21,8 @@ const MIN_OUTAGE: Duration = Duration::from_secs(30);
 /// An endpoint's failures are forgotten after this time without another.
 const RETENTION: Duration = Duration::from_mins(2);
 const REPORT_INTERVAL: Duration = Duration::from_mins(5);
+/// A TLS error can quote the names in an endpoint's certificate.
+const MAX_ERROR_CHARS: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct EndpointHealth {
@@ -48,7 +50,9 @@ impl EndpointHealth {
     pub(crate) fn record_connect_failure(&self, endpoint: SocketAddr, error: &dyn Display, now: Instant) {
         self.update(endpoint, now, |failures| {
             failures.ejected_until = now + CONNECT_FAILURE_EJECTION;
-            failures.outage.get_or_insert_with(|| (now, error.to_string()));
+            failures
+                .outage
+                .get_or_insert_with(|| (now, error.to_string().chars().take(MAX_ERROR_CHARS).collect()));
         });
     }
 
@@ -73,10 +77,18 @@ impl EndpointHealth {
 
     /// A TCP connection ends an outage, but says nothing about the endpoint's responses.
     pub(crate) fn record_connection(&self, endpoint: SocketAddr) {
-        if self.failing_count() > 0
-            && let Some(failures) = self.state.lock().failing.get_mut(&endpoint)
-        {
-            failures.outage = None;
+        if self.failing_count() == 0 {
+            return;
+        }
+        let failing = &mut self.state.lock().failing;
+        let Some(failures) = failing.get_mut(&endpoint) else {
+            return;
+        };
+        failures.outage = None;
+        let is_ejected_for_errors = failures.ejected_until > failures.last + CONNECT_FAILURE_EJECTION;
+        if failures.error_responses == 0 && !is_ejected_for_errors {
+            failing.remove(&endpoint);
+            self.failing_count.store(failing.len(), Ordering::Relaxed);
         }
     }
 
@@ -144,9 +156,22 @@ mod tests {
                 "error response" => health.record_error_response(endpoint, start),
                 _ => health.record_connection(endpoint),
             }
-            assert_eq!(health.failing_count() == 0, sign == "success", "{sign}");
+            assert_eq!(health.failing_count() == 0, sign != "error response", "{sign}");
             health.record_connect_failure(endpoint, &"refused", start + MIN_OUTAGE);
             assert_eq!(health.take_report(&[endpoint], start + MIN_OUTAGE), None, "{sign}");
+        }
+    }
+
+    #[test]
+    fn connection_does_not_excuse_error_responses() {
+        let endpoint: SocketAddr = "10.0.0.1:80".parse().unwrap();
+        for errors in [1, MAX_CONSECUTIVE_ERRORS] {
+            let health = EndpointHealth::default();
+            for _ in 0..errors {
+                health.record_error_response(endpoint, Instant::now());
+            }
+            health.record_connection(endpoint);
+            assert_eq!(health.failing_count(), 1, "{errors}");
         }
     }
 
