@@ -598,6 +598,8 @@ impl AcmeController {
     ) -> Result<(), Error> {
         let CertificateRequest { key, wanted, .. } = *request;
         let hosts: Vec<&str> = wanted.hosts.iter().map(String::as_str).collect();
+        let is_bad_nonce = outcome.as_ref().is_err_and(|error| error.is_bad_nonce);
+        tries.record_outcome(is_bad_nonce, Timestamp::now());
         let (kind, reason, text) = match outcome {
             Ok(held) => {
                 tries.issued = Some((held.from, held.until));
@@ -612,9 +614,6 @@ impl AcmeController {
                 (EventType::Normal, "CertificateIssued", text)
             }
             Err(error) => {
-                if error.is_bad_nonce {
-                    tries.discount_bad_nonce(Timestamp::now());
-                }
                 if let Some(retry_after) = error.retry_after {
                     tries.postpone(retry_after, Timestamp::now());
                 }

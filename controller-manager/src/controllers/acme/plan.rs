@@ -45,7 +45,7 @@ pub(crate) struct OrderAttempts {
     /// A digest of the hosts and settings. The backoff applies only while they are unchanged.
     pub request: String,
     pub count: u32,
-    /// The attempts that ended with a bad nonce, which `count` leaves out.
+    /// The consecutive attempts that ended with a bad nonce, which `count` leaves out.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub bad_nonces: u32,
     /// The earliest time for the next attempt.
@@ -69,8 +69,12 @@ impl OrderAttempts {
         self.next = self.next.max(allowed.unwrap_or(now));
     }
 
-    /// The CA counts no failure, so the same challenge is tried again after seconds instead of minutes.
-    pub(crate) fn discount_bad_nonce(&mut self, now: Timestamp) {
+    /// After a bad nonce the CA counts no failure, so the same challenge is tried again after seconds, not minutes.
+    pub(crate) fn record_outcome(&mut self, is_bad_nonce: bool, now: Timestamp) {
+        if !is_bad_nonce {
+            self.bad_nonces = 0;
+            return;
+        }
         self.count = self.count.saturating_sub(1);
         self.bad_nonces = self.bad_nonces.saturating_add(1);
         self.next = now.checked_add(backoff(self.bad_nonces) / 60).unwrap_or(self.next);
@@ -576,10 +580,16 @@ mod tests {
     fn bad_nonces_have_their_own_short_backoff() {
         let now = Timestamp::UNIX_EPOCH;
         let mut attempts = None;
-        for expected in [5, 10, 20] {
+        for (is_bad_nonce, delay, count) in [
+            (true, 5, 0),
+            (true, 10, 0),
+            (true, 20, 0),
+            (false, 300, 1),
+            (true, 5, 1),
+        ] {
             let next = attempts.insert(OrderAttempts::with_attempt(attempts.clone().as_ref(), "request", now));
-            next.discount_bad_nonce(now);
-            assert_eq!((next.next.as_second(), next.count), (expected, 0));
+            next.record_outcome(is_bad_nonce, now);
+            assert_eq!((next.next.as_second(), next.count), (delay, count));
         }
     }
 
