@@ -1,24 +1,31 @@
 //! Upstream's metrics of the PersistentVolume and attach/detach controllers. The gauges are read from the caches on
 //! each scrape, so a deleted namespace or class leaves no series.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use api::Object;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use api::storage::v1::StorageClass;
+use parking_lot::Mutex;
 use predicates::volume::{class_of_claim, class_of_volume};
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts, Registry};
 
-use crate::controllers::attach_detach;
+use crate::controllers::{attach_detach, persistent_volume};
 use crate::setup::{Caches, ControllerSetup};
 
 const MAX_CLASS_NAME_BYTES: usize = 253;
+
+/// By node, the volumes that its pods need attached.
+pub(crate) type DesiredAttachments = Arc<Mutex<HashMap<String, Vec<Arc<PersistentVolume>>>>>;
 
 #[derive(Clone)]
 pub(crate) struct StorageCounters {
     pub operation_errors: IntCounterVec,
     pub forced_detaches: IntCounterVec,
+    pub desired_attachments: DesiredAttachments,
 }
 
 impl StorageCounters {
@@ -38,6 +45,7 @@ impl StorageCounters {
                 "Volumes that were detached although their node had not released them",
                 &["reason"],
             ),
+            desired_attachments: Arc::default(),
         };
         // Otherwise an alert on the increase would miss the first one.
         for reason in ["timeout", "out-of-service"] {
@@ -163,10 +171,20 @@ pub(crate) fn plugin_name(volume: &PersistentVolume) -> String {
     plugin.unwrap_or_else(|| "N/A".to_owned())
 }
 
+/// The plugin of the volumes that a built-in provisioner creates, as [`plugin_name`] names it.
+pub(crate) fn provisioner_plugin_name(class: Option<&StorageClass>) -> &'static str {
+    match class.map(|class| class.provisioner.as_str()) {
+        Some(persistent_volume::PROVISIONER) => "kubernetes.io/local-volume",
+        Some(local_volumes::nfs::PROVISIONER) => "kubernetes.io/nfs",
+        _ => "N/A",
+    }
+}
+
 struct StorageCollector {
     /// Never set: each scrape counts in its own gauges.
     described: Gauges,
     caches: Caches,
+    desired_attachments: DesiredAttachments,
 }
 
 impl Collector for StorageCollector {
@@ -184,7 +202,10 @@ impl Collector for StorageCollector {
         for claim in self.caches.persistent_volume_claims.list() {
             gauges.count_claim(&claim);
         }
-        gauges.count_attachments("desired_state_of_world", attach_detach::desired_volumes(&self.caches));
+        gauges.count_attachments(
+            "desired_state_of_world",
+            self.desired_attachments.lock().values().flatten().cloned(),
+        );
         gauges.count_attachments("actual_state_of_world", attach_detach::attached_volumes(&self.caches));
         gauges.all().into_iter().flat_map(Collector::collect).collect()
     }
@@ -196,7 +217,13 @@ pub(crate) fn start(setup: &mut ControllerSetup, registry: &Registry) {
     let counters = setup.storage_counters.clone();
     setup.task(move |caches| async move {
         let registered = Gauges::new()
-            .and_then(|described| registry.register(Box::new(StorageCollector { described, caches })))
+            .and_then(|described| {
+                registry.register(Box::new(StorageCollector {
+                    described,
+                    caches,
+                    desired_attachments: counters.desired_attachments,
+                }))
+            })
             .and_then(|()| registry.register(Box::new(counters.operation_errors)))
             .and_then(|()| registry.register(Box::new(counters.forced_detaches)));
         if let Err(error) = registered {
@@ -210,6 +237,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn provisioning_and_deletion_name_the_same_plugin() {
+        for (provisioner, spec) in [
+            (persistent_volume::PROVISIONER, json!({"local": {"path": "/a"}})),
+            (
+                local_volumes::nfs::PROVISIONER,
+                json!({"nfs": {"server": "a", "path": "/a"}}),
+            ),
+            ("kubernetes.io/gce-pd", json!({})),
+        ] {
+            let class = serde_json::from_value(json!({"metadata": {}, "provisioner": provisioner})).unwrap();
+            let volume = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+            assert_eq!(provisioner_plugin_name(Some(&class)), plugin_name(&volume));
+        }
+    }
 
     #[test]
     fn volumes_and_claims_are_counted_by_binding_class_and_plugin() {

@@ -6,7 +6,7 @@
 mod pending;
 mod plan;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,13 +16,13 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType, Patch};
 use controller::{Action, Error, Queue};
 use parking_lot::Mutex;
-use prometheus::IntCounterVec;
 use serde_json::json;
 
 use self::pending::PendingAttachments;
 use self::plan::{DesiredVolume, NodeVolumeState, StorageLookup, volume_of};
 use crate::cached_pod::CachedPod;
 use crate::setup::{Caches, ControllerSetup, NODE};
+use crate::storage_metrics::StorageCounters;
 use crate::{disrupt, pods};
 
 pub(crate) const VOLUME_INDEX: &str = "volume";
@@ -56,13 +56,17 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     });
     let client = setup.client.clone();
     let events = setup.events("attachdetach-controller");
-    let forced_detaches = setup.storage_counters.forced_detaches.clone();
+    let metrics = setup.storage_counters.clone();
     setup.run("attach_detach", queue, 4, move |caches| {
         let attacher = Arc::new(AttachDetachController {
             client,
             events,
-            forced_detaches,
-            caches: StorageCaches::new(&caches),
+            metrics,
+            caches: StorageCaches {
+                claims: caches.persistent_volume_claims,
+                volumes: caches.persistent_volumes,
+                drivers: caches.csi_drivers,
+            },
             pods: caches.pods,
             nodes: caches.nodes,
             attachments: caches.volume_attachments,
@@ -75,15 +79,6 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             async move { attacher.reconcile(&key.name).await }
         }
     });
-}
-
-/// The volumes that pods need attached, once for each node.
-pub(crate) fn desired_volumes(caches: &Caches) -> impl Iterator<Item = Arc<PersistentVolume>> {
-    let storage = StorageCaches::new(caches);
-    let nodes = caches.nodes.list().into_iter();
-    nodes
-        .flat_map(move |node| plan::desired_volumes(&caches.pods.by_index(NODE, node.name()), &storage).into_values())
-        .map(|desired| desired.volume)
 }
 
 /// The volumes that are attached, once for each node.
@@ -118,16 +113,6 @@ struct StorageCaches {
     drivers: Cache<CSIDriver>,
 }
 
-impl StorageCaches {
-    fn new(caches: &Caches) -> Self {
-        Self {
-            claims: caches.persistent_volume_claims.clone(),
-            volumes: caches.persistent_volumes.clone(),
-            drivers: caches.csi_drivers.clone(),
-        }
-    }
-}
-
 impl StorageLookup for StorageCaches {
     fn claim(&self, namespace: &str, name: &str) -> Option<Arc<PersistentVolumeClaim>> {
         self.claims.get(&ObjectKey::new(namespace, name))
@@ -145,7 +130,7 @@ impl StorageLookup for StorageCaches {
 struct AttachDetachController {
     client: Client,
     events: EventRecorder,
-    forced_detaches: IntCounterVec,
+    metrics: StorageCounters,
     pods: Cache<CachedPod>,
     nodes: Cache<Node>,
     attachments: Cache<VolumeAttachment>,
@@ -166,6 +151,7 @@ impl AttachDetachController {
         let node = self.nodes.get(&ObjectKey::new("", name));
         let attachments = self.attachments.by_index(NODE, name);
         let wanted = plan::desired_volumes(&self.pods.by_index(NODE, name), &self.caches);
+        self.record_desired_volumes(name, &wanted);
         if wanted.is_empty() && attachments.is_empty() {
             self.gone.lock().remove(name);
             return self.update_node_status(node.as_deref(), &attachments).await;
@@ -226,7 +212,7 @@ impl AttachDetachController {
                 return Ok(Action::RequeueAfter(VOLUME_BUSY_RETRY_INTERVAL));
             }
         }
-        for attachment in &plan.detach {
+        for (attachment, force_reason) in &plan.detach {
             let api = self.client.api::<VolumeAttachment>();
             let how = DeleteParams::default();
             if let Err(error) = api.delete("", attachment, &how).await
@@ -235,8 +221,8 @@ impl AttachDetachController {
                 return Err(Error::client(format!("detach a volume from node {name}"))(error));
             }
             self.unused.lock().remove(attachment);
-            if let Some(reason) = plan::force_detach_reason(&seen, attachment) {
-                self.forced_detaches.with_label_values(&[reason]).inc();
+            if let Some(reason) = force_reason {
+                self.metrics.forced_detaches.with_label_values(&[reason]).inc();
             }
         }
         self.update_node_status(node.as_deref(), &attachments).await?;
@@ -246,6 +232,16 @@ impl AttachDetachController {
             Some(VOLUME_BUSY_RETRY_INTERVAL)
         };
         Ok(again.map_or(Action::Done, Action::RequeueAfter))
+    }
+
+    fn record_desired_volumes(&self, node: &str, wanted: &BTreeMap<String, DesiredVolume>) {
+        let mut by_node = self.metrics.desired_attachments.lock();
+        if wanted.is_empty() {
+            by_node.remove(node);
+        } else {
+            let volumes = wanted.values().map(|desired| desired.volume.clone());
+            by_node.insert(node.to_owned(), volumes.collect());
+        }
     }
 
     /// iSCSI and Fibre Channel volumes have no attacher: the attachment only reserves them for a node.

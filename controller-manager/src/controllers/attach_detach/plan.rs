@@ -84,8 +84,8 @@ pub(crate) struct NodeVolumeState<'a> {
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct AttachDetachPlan {
     pub attach: Vec<VolumeAttachment>,
-    /// Names of the attachments to delete.
-    pub detach: Vec<String>,
+    /// Names of the attachments to delete, each with the reason if its node has not released it.
+    pub detach: Vec<(String, Option<&'static str>)>,
     /// Names of single-node volumes that are attached to another node.
     pub taken: Vec<String>,
     /// Requeue delay.
@@ -150,24 +150,19 @@ pub(crate) fn plan(
             // Deleting the Node object stops nothing on the host.
             (None, _) => Some(FORCE_DETACH_TIMEOUT.saturating_sub(unused_for(attachment.name()))),
         };
+        let force_reason = match seen.node.or(seen.last) {
+            Some(node) if !is_in_use(node, attachment) => None,
+            Some(node) if has_out_of_service_taint(node) => Some("out-of-service"),
+            _ => Some("timeout"),
+        };
         match left {
-            Some(Duration::ZERO) => plan.detach.push(attachment.name().to_owned()),
+            Some(Duration::ZERO) => plan.detach.push((attachment.name().to_owned(), force_reason)),
             Some(left) => plan.again = Some(plan.again.map_or(left, |again| again.min(left))),
             // The node's status will show when it has released the volume.
             None => {}
         }
     }
     plan
-}
-
-/// Why an attachment is detached although its node has not released it, or `None` if it has.
-pub(crate) fn force_detach_reason(seen: &NodeVolumeState<'_>, attachment: &str) -> Option<&'static str> {
-    let attachment = seen.attachments.iter().find(|found| found.name() == attachment)?;
-    match seen.node.or(seen.last) {
-        Some(node) if !is_in_use(node, attachment) => None,
-        Some(node) if has_out_of_service_taint(node) => Some("out-of-service"),
-        _ => Some("timeout"),
-    }
 }
 
 pub(crate) fn volume_of(attachment: &VolumeAttachment) -> Option<&str> {
@@ -412,18 +407,17 @@ mod tests {
                 attachments: &attachments,
             };
             let plan = plan(&seen, |_| vec![], |_| seconds(unused));
-            let (detach, again) = match expected {
-                Some(None) => (vec![name.clone()], None),
-                Some(again) => (vec![], again),
-                None => (vec![], None),
-            };
-            assert_eq!((plan.detach, plan.again), (detach, again), "{case}");
             let reason = match case {
                 "given up" | "deleted after it was drained" => None,
                 "switched off" | "deleted after it was switched off" => Some("out-of-service"),
                 _ => Some("timeout"),
             };
-            assert_eq!(force_detach_reason(&seen, &name), reason, "{case}");
+            let (detach, again) = match expected {
+                Some(None) => (vec![(name.clone(), reason)], None),
+                Some(again) => (vec![], again),
+                None => (vec![], None),
+            };
+            assert_eq!((plan.detach, plan.again), (detach, again), "{case}");
         }
     }
 

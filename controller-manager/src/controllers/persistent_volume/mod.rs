@@ -34,7 +34,7 @@ use super::storage_protection::claims_of;
 use crate::cached_pod::CachedPod;
 use crate::pods;
 use crate::setup::{ControllerSetup, NAMESPACE, enqueue};
-use crate::storage_metrics::plugin_name;
+use crate::storage_metrics::{plugin_name, provisioner_plugin_name};
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
@@ -230,7 +230,12 @@ impl ClaimController {
     }
 
     fn record_event(&self, claim: &PersistentVolumeClaim, notice: Option<ClaimEvent>) {
-        if let Some(ClaimEvent { kind, reason, message }) = notice {
+        let Some(ClaimEvent { kind, reason, message }) = notice else {
+            return;
+        };
+        if reason == "ProvisioningFailed" {
+            self.report_provisioning_failure(claim, message);
+        } else {
             self.events.event(claim, kind, reason, message);
         }
     }
@@ -358,7 +363,7 @@ impl ClaimController {
                 _ => Ok(Action::Done),
             },
             Err(why) => {
-                self.report_provisioning_failure(claim, class, why);
+                self.report_provisioning_failure(claim, why);
                 Ok(Action::RequeueAfter(DATA_SOURCE_RETRY_INTERVAL))
             }
         }
@@ -368,7 +373,7 @@ impl ClaimController {
     async fn provision(&self, claim: &PersistentVolumeClaim, class: &StorageClass) -> Result<(), Error> {
         let chosen = claim.annotations().get(SELECTED_NODE);
         let node = chosen.and_then(|name| self.nodes.get(&ObjectKey::new("", name.as_str())));
-        let refused = |message: String| self.report_provisioning_failure(claim, class, message);
+        let refused = |message: String| self.report_provisioning_failure(claim, message);
         let Some(node) = node else {
             if chosen.is_none() {
                 refused(format!(
@@ -404,14 +409,18 @@ impl ClaimController {
                 Ok(Action::Done)
             }
             Err(message) => {
-                self.report_provisioning_failure(claim, class, message);
+                self.report_provisioning_failure(claim, message);
                 Ok(Action::RequeueAfter(NFS_RETRY_INTERVAL))
             }
         }
     }
 
-    fn report_provisioning_failure(&self, claim: &PersistentVolumeClaim, class: &StorageClass, message: String) {
-        self.errors.with_label_values(&[&class.provisioner, "provision"]).inc();
+    fn report_provisioning_failure(&self, claim: &PersistentVolumeClaim, message: String) {
+        let class = self
+            .classes
+            .get(&ObjectKey::new("", predicates::volume::class_of_claim(claim)));
+        let plugin = provisioner_plugin_name(class.as_deref());
+        self.errors.with_label_values(&[plugin, "provision"]).inc();
         self.events
             .event(claim, EventType::Warning, "ProvisioningFailed", message);
     }
