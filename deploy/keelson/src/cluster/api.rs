@@ -1,7 +1,7 @@
 //! The REST client of every command.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -19,6 +19,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 
+use super::restart_wait::{RestartWait, WaitState};
 pub use super::transport::Body;
 use super::transport::{HttpClient, Transport, http_client};
 use crate::system::output;
@@ -34,8 +35,6 @@ const PINNED_LIMITS: ResponseLimits = ResponseLimits {
     time: Duration::from_secs(60),
     size: 32 << 20,
 };
-/// A renewal or an upgrade restarts an API server within this time.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WATCH_DURATION: Duration = Duration::from_secs(600);
 
@@ -80,8 +79,8 @@ pub struct ApiClient {
     transport: Arc<Transport>,
     http: HttpClient,
     sends_token: bool,
-    /// If the client waits for restarts: since when its servers have been away. All its requests share one wait.
-    restart_wait: Option<Arc<Mutex<Option<Instant>>>>,
+    /// Set if the client waits for restarts.
+    restart_wait: Option<Arc<RestartWait>>,
     pub limits: ResponseLimits,
     /// The namespace of the kubeconfig's context.
     pub namespace: String,
@@ -401,23 +400,17 @@ impl ApiClient {
             let Some(restart_wait) = &self.restart_wait else {
                 return outcome;
             };
-            let is_new = {
-                let mut away_since = restart_wait.lock().unwrap_or_else(PoisonError::into_inner);
-                if !outcome.as_ref().is_err_and(is_restarting) {
-                    *away_since = None;
-                    return outcome;
-                }
-                let is_new = away_since.is_none();
-                if away_since.get_or_insert_with(Instant::now).elapsed() >= RESTART_TIMEOUT {
-                    return outcome;
-                }
-                is_new
-            };
-            if is_new {
-                output::note(format_args!(
+            if !outcome.as_ref().is_err_and(is_restarting) {
+                restart_wait.record_response();
+                return outcome;
+            }
+            match restart_wait.record_absence(Instant::now()) {
+                WaitState::Started => output::note(format_args!(
                     "waiting for the API server at {}",
                     self.servers.join(", ")
-                ));
+                )),
+                WaitState::Waiting => {}
+                WaitState::TimedOut => return outcome,
             }
             tokio::time::sleep(RESTART_POLL_INTERVAL).await;
         }
@@ -516,7 +509,10 @@ mod tests {
         }
 
         // Once one request has waited in vain, the next does not wait again.
-        *patient.restart_wait.as_ref().unwrap().lock().unwrap() = Instant::now().checked_sub(RESTART_TIMEOUT);
+        let long_ago = Instant::now()
+            .checked_sub(crate::cluster::restart_wait::RESTART_TIMEOUT)
+            .unwrap();
+        patient.restart_wait.as_ref().unwrap().record_absence(long_ago);
         let errors = std::cell::RefCell::new(vec![starting()]);
         let attempt = |_| std::future::ready(errors.borrow_mut().pop().map_or(Ok(()), Err));
         assert!(patient.on_any_server(attempt).await.is_err());

@@ -15,6 +15,7 @@ pub mod load_balancing;
 pub mod nodes;
 pub mod reboot_mark;
 pub mod removal;
+mod restart_wait;
 pub mod rollout;
 pub mod sealed;
 pub mod token;
