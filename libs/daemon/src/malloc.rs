@@ -1,7 +1,7 @@
 //! Makes glibc's malloc return large blocks to the kernel.
 //!
 //! By default it raises its thresholds to fit the largest block that was ever freed. After one image import or one
-//! large rule set, each thread's arena would keep up to 64 MiB of free memory for good.
+//! large rule set, each thread's arena would keep up to 64 MiB of free memory indefinitely.
 
 /// Larger blocks get their own mapping.
 const MMAP_THRESHOLD_BYTES: libc::c_int = 1 << 20;

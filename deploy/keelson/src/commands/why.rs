@@ -119,11 +119,16 @@ async fn is_confined(api: &ApiClient) -> bool {
 }
 
 async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &str, pod: &Value) -> Result<String> {
-    let mut has_verdicts = false;
+    let mut report = problems::of_object(api, kind, namespace, name).await?;
     let state = if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
-        let verdicts = read_explanation(api, &format!("pod?namespace={namespace}&name={name}")).await;
-        has_verdicts = verdicts.is_ok();
-        describe_unscheduled_pod(pod, verdicts)
+        match read_explanation(api, &format!("pod?namespace={namespace}&name={name}")).await {
+            Ok(verdicts) => {
+                // It would repeat the verdicts, and advise running this command.
+                report.problems.retain(|problem| problem.reason != "Unschedulable");
+                verdicts.trim_end().to_owned()
+            }
+            Err(error) => describe_unscheduled_pod(pod, &error),
+        }
     } else {
         let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
         let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid={uid}");
@@ -131,11 +136,6 @@ async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &st
         events.retain(|event| event["type"] == "Warning" || event["reportingComponent"] == "kube-proxy");
         describe_scheduled_pod(pod, events)
     };
-    let mut report = problems::of_object(api, kind, namespace, name).await?;
-    // It would repeat the verdicts, and advise running this command.
-    report
-        .problems
-        .retain(|problem| !has_verdicts || problem.reason != "Unschedulable");
     if report.problems.is_empty() {
         return Ok(state);
     }
@@ -153,11 +153,7 @@ async fn read_explanation(api: &ApiClient, subject_and_query: &str) -> Result<St
 }
 
 /// Without the scheduler's verdicts, its summary in the pod's status has to do.
-fn describe_unscheduled_pod(pod: &Value, verdicts: Result<String>) -> String {
-    let error = match verdicts {
-        Ok(verdicts) => return verdicts.trim_end().to_owned(),
-        Err(error) => error,
-    };
+fn describe_unscheduled_pod(pod: &Value, error: &anyhow::Error) -> String {
     let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
     let message = conditions
         .find(|condition| condition["type"] == "PodScheduled")
@@ -254,7 +250,7 @@ mod tests {
     fn unscheduled_pod_report_falls_back_to_its_condition() {
         let pod = json!({"status": {"conditions": [{"type": "PodScheduled", "message": "0/2 nodes are available"}]}});
         assert_eq!(
-            describe_unscheduled_pod(&pod, Err(anyhow!("timeout"))),
+            describe_unscheduled_pod(&pod, &anyhow!("timeout")),
             "The pod is not scheduled: 0/2 nodes are available\nNot checked: each node's reason (timeout)"
         );
     }

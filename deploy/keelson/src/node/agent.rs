@@ -6,8 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use diagnosis::REPORT_ANNOTATION;
-use diagnosis::UnitState;
+use diagnosis::{REPORT_ANNOTATION, UnitState};
 use serde_json::json;
 
 use super::bundle::NodeDescription;
