@@ -375,7 +375,7 @@ fn owners() -> Vec<Scenario> {
             ]),
         Scenario::new("orphans")
             .then([create("Deployment", "web", "runs", &json!({"replicas": 2}))])
-            .then([Delete("deployments/web", "Orphan")])
+            .then([Delete("deployments/web", "Orphan"), Gone("deployments/web")])
             .then([create("Deployment", "web", "runs:2", &json!({"replicas": 2}))])
             .then([image("deployments/web", "runs")]),
         Scenario::new("held")
