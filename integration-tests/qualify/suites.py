@@ -7,7 +7,10 @@ from ecosystem.scenario import discover
 from runner import parts
 
 # Make's own variables, and those of the Makefile that narrow a suite.
-MAKE_VARIABLES = ("MAKEFLAGS", "MFLAGS", "PART", "ONLY", "FILTER", "FOCUS", "SEED", "CASES", "LIVES", "ROUNDS")
+MAKE_VARIABLES = (
+    *("MAKEFLAGS", "MFLAGS", "PART", "ONLY", "FILTER", "FOCUS", "SEED"),
+    *("CASES", "LIVES", "ROUNDS", "MINUTES", "PROFILE"),
+)
 
 
 def all_suites(commit: str) -> dict[str, list[str]]:
@@ -25,12 +28,17 @@ def all_suites(commit: str) -> dict[str, list[str]]:
     }
 
 
+def matches(name: str, suite: str) -> bool:
+    """A name is a suite, or the group before its slash."""
+    return name in (suite, suite.partition("/")[0])
+
+
 def select(suites: list[str], names: list[str]) -> list[str]:
-    """A name is a suite, or the group before its slash. No name selects all."""
+    """No name selects all."""
     for name in names:
-        if not any(name in (suite, suite.partition("/")[0]) for suite in suites):
+        if not any(matches(name, suite) for suite in suites):
             raise ValueError(f"unknown suite {name!r}; `make qualify-report` lists them")
-    return [suite for suite in suites if not names or suite in names or suite.partition("/")[0] in names]
+    return [suite for suite in suites if not names or any(matches(name, suite) for name in names)]
 
 
 def clean_environment(environment: Mapping[str, str]) -> dict[str, str]:
@@ -38,5 +46,5 @@ def clean_environment(environment: Mapping[str, str]) -> dict[str, str]:
     return {
         name: value
         for name, value in environment.items()
-        if not name.startswith("KEELSON_") and name not in MAKE_VARIABLES
+        if not name.startswith(("KEELSON_", "SIMULATION_")) and name not in MAKE_VARIABLES
     }

@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import subprocess
-from collections import Counter
 from pathlib import Path
 
 from runner import isolation, tools
@@ -94,11 +93,12 @@ def run(programs: Path, scratch: Path) -> bool:
     for result, name in results:
         if result != "PASS":
             print(result, name)
-    counts = Counter(result for result, _ in results)
-    print(f"{counts['PASS']} passed, {counts['FAIL']} failed, {counts['SKIP']} skipped")
-    passed, failed = ([name for result, name in results if result == wanted] for wanted in ("PASS", "FAIL"))
-    Outcome(passed, failed, skipped=counts["SKIP"]).publish()
-    return status == 0 and counts["PASS"] > 0
+    passed, failed, skipped = (
+        [name for result, name in results if result == wanted] for wanted in ("PASS", "FAIL", "SKIP")
+    )
+    print(f"{len(passed)} passed, {len(failed)} failed, {len(skipped)} skipped")
+    Outcome(passed, failed, skipped=len(skipped)).publish()
+    return status == 0 and bool(passed)
 
 
 def main() -> int:
