@@ -168,7 +168,7 @@ fn deployments() -> Vec<Scenario> {
                 "pods?app=freed",
                 json!({"metadata": {"labels": {"app": "bare"}}}),
             )])
-            .then([Delete("replicasets/bare", "Orphan")])
+            .then([Delete("replicasets/bare", "Orphan"), Gone("replicasets/bare")])
             .then([create("ReplicaSet", "bare", "runs", &json!({"replicas": 2}))]),
     ]
 }
@@ -212,7 +212,7 @@ fn sets() -> Vec<Scenario> {
             .then([Delete("pods/db-2", "Background")]),
         Scenario::new("adopted")
             .then([create("StatefulSet", "db", "runs", &json!({"replicas": 3}))])
-            .then([Delete("statefulsets/db", "Orphan")])
+            .then([Delete("statefulsets/db", "Orphan"), Gone("statefulsets/db")])
             .then([create(
                 "StatefulSet",
                 "db",
@@ -255,7 +255,7 @@ fn sets() -> Vec<Scenario> {
                 ),
                 image("daemonsets/agent", "runs:4"),
             ])
-            .then([Delete("daemonsets/agent", "Orphan")])
+            .then([Delete("daemonsets/agent", "Orphan"), Gone("daemonsets/agent")])
             .then([create("DaemonSet", "agent", "runs:4", &json!({}))]),
         Scenario::new("failing")
             .then([create("DaemonSet", "agent", "runs", &json!({}))])
