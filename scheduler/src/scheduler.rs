@@ -659,6 +659,9 @@ impl Scheduler {
             return Some(format!("{key} is waiting for the scheduler's extenders.\n"));
         }
         let node = self.cluster.node_of(key)?;
+        if self.binding.contains_key(key) {
+            return Some(format!("{key} is waiting to be bound to {node}.\n"));
+        }
         Some(format!("{key} is scheduled on {node}.\n"))
     }
 

@@ -7,6 +7,7 @@ pub(super) mod problems;
 mod request;
 
 use anyhow::{Result, anyhow, bail, ensure};
+use diagnosis::Json;
 use serde_json::Value;
 
 use crate::cluster::api::{ApiClient, status_code};
@@ -123,8 +124,10 @@ async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &st
     let state = if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
         match read_explanation(api, &format!("pod?namespace={namespace}&name={name}")).await {
             Ok(verdicts) => {
-                // It would repeat the verdicts, and advise running this command.
-                report.problems.retain(|problem| problem.reason != "Unschedulable");
+                // It would repeat the verdicts, and advise running this command. They omit a failed binding.
+                if pod.condition("PodScheduled")["reason"] != "SchedulerError" {
+                    report.problems.retain(|problem| problem.reason != "Unschedulable");
+                }
                 verdicts.trim_end().to_owned()
             }
             Err(error) => describe_unscheduled_pod(pod, &error),

@@ -76,6 +76,16 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
         });
     }
     if scheduled["status"] != "False" {
+        if let Some(node) = pod["status"]["nominatedNodeName"]
+            .as_str()
+            .filter(|node| !node.is_empty())
+        {
+            let summary = format!("is waiting for its volumes or devices on node {node}");
+            return (age > PROGRESS_SECONDS).then(|| {
+                Problem::warning(workload, "WaitingForBinding", summary)
+                    .remedy("Check the events of its claims, and their drivers.")
+            });
+        }
         let summary = format!("has not been seen by scheduler {}", spec["schedulerName"].text());
         return (age > REACTION_SECONDS).then(|| {
             Problem::critical(workload, "NoScheduler", summary)

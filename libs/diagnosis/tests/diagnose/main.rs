@@ -778,3 +778,11 @@ async fn failing_application_is_told_of_its_egress_policy() {
         assert_eq!(report.problems[0].remedy.contains("NetworkPolicy web"), expected);
     }
 }
+
+#[tokio::test]
+async fn pod_that_waits_for_its_binding_has_been_seen_by_the_scheduler() {
+    for (node, expected) in [("", "NoScheduler"), ("one", "WaitingForBinding")] {
+        let pod = object(json!({}), json!({"phase": "Pending", "nominatedNodeName": node}));
+        assert_eq!(outcome(Check::Resources, json!({"pods": [pod]})).await, expected);
+    }
+}
