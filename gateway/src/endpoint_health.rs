@@ -121,13 +121,14 @@ impl EndpointHealth {
         }
     }
 
-    /// One of the `ready` endpoints that stays unreachable, with its first error, unless one was reported recently.
+    /// One of the sorted `ready` endpoints that stays unreachable, with its first error, unless one was reported
+    /// recently.
     pub(crate) fn take_report(&self, ready: &[SocketAddr], now: Instant) -> Option<(SocketAddr, String)> {
         let mut state = self.state.lock();
         // A pod that was unready in between starts again.
         state
             .failing
-            .retain(|endpoint, failures| now - failures.last < RETENTION && ready.contains(endpoint));
+            .retain(|endpoint, failures| now - failures.last < RETENTION && ready.binary_search(endpoint).is_ok());
         self.failing_count.store(state.failing.len(), Ordering::Relaxed);
         if state.reported_at.is_some_and(|time| now - time < REPORT_INTERVAL) {
             return None;
