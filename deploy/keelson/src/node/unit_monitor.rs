@@ -13,6 +13,7 @@ use crate::system::host;
 /// An upgrade or a renewal restarts a daemon within this time.
 const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct UnitMonitor {
@@ -39,12 +40,12 @@ impl UnitMonitor {
         states
     }
 
-    /// An inactive unit is checked again after a tenth of the time that it has been inactive.
+    /// An inactive unit is checked again after a tenth of the time that it has been inactive, within limits.
     pub fn is_recheck_due(&self, now: Instant) -> bool {
         let (Some(since), Some(checked_at)) = (self.inactive_since.values().max(), self.checked_at) else {
             return false;
         };
-        now - checked_at >= MIN_RECHECK_INTERVAL.max((now - *since) / 10)
+        now - checked_at >= ((now - *since) / 10).clamp(MIN_RECHECK_INTERVAL, MAX_RECHECK_INTERVAL)
     }
 
     fn observe(&mut self, unit: &'static str, is_active: bool, is_disabled: bool, now: Instant) -> UnitState {
@@ -73,8 +74,9 @@ mod tests {
             (true, 0, 100, false),
             (false, 10, 11, false),
             (false, 10, 12, true),
-            (false, 300, 320, false),
-            (false, 300, 340, true),
+            (false, 60, 65, false),
+            (false, 60, 67, true),
+            (false, 3000, 3010, true),
         ] {
             let mut monitor = UnitMonitor::default();
             monitor.observe(GATEWAY, is_active, false, start);
