@@ -17,6 +17,8 @@ use crate::controllers::{attach_detach, persistent_volume};
 use crate::setup::{Caches, ControllerSetup};
 
 const MAX_CLASS_NAME_BYTES: usize = 253;
+const LOCAL_PLUGIN: &str = "kubernetes.io/local-volume";
+const NFS_PLUGIN: &str = "kubernetes.io/nfs";
 
 /// By node, the volumes that its pods need attached.
 pub(crate) type DesiredAttachments = Arc<Mutex<HashMap<String, Vec<Arc<PersistentVolume>>>>>;
@@ -37,7 +39,7 @@ impl StorageCounters {
         let counters = Self {
             operation_errors: counter(
                 "volume_operation_errors_total",
-                "Failures of the built-in provisioners to provision or delete a volume",
+                "Attempts of the controller manager to provision or reclaim a volume that failed, invalid claims included. A node's failure to delete a volume is only an event",
                 &["plugin_name", "operation_name"],
             ),
             forced_detaches: counter(
@@ -50,6 +52,11 @@ impl StorageCounters {
         // Otherwise an alert on the increase would miss the first one.
         for reason in ["timeout", "out-of-service"] {
             counters.forced_detaches.with_label_values(&[reason]);
+        }
+        for plugin in [LOCAL_PLUGIN, NFS_PLUGIN] {
+            for operation in ["provision", "delete"] {
+                counters.operation_errors.with_label_values(&[plugin, operation]);
+            }
         }
         counters
     }
@@ -174,8 +181,8 @@ pub(crate) fn plugin_name(volume: &PersistentVolume) -> String {
 /// The plugin of the volumes that a built-in provisioner creates, as [`plugin_name`] names it.
 pub(crate) fn provisioner_plugin_name(class: Option<&StorageClass>) -> &'static str {
     match class.map(|class| class.provisioner.as_str()) {
-        Some(persistent_volume::PROVISIONER) => "kubernetes.io/local-volume",
-        Some(local_volumes::nfs::PROVISIONER) => "kubernetes.io/nfs",
+        Some(persistent_volume::PROVISIONER) => LOCAL_PLUGIN,
+        Some(local_volumes::nfs::PROVISIONER) => NFS_PLUGIN,
         _ => "N/A",
     }
 }
