@@ -17,6 +17,8 @@ class Outcome:
     flaky: list[str] = field(default_factory=list)
     skipped: int = 0
     excluded: int = 0
+    # Steps other than tests, such as a build or a download.
+    failed_phases: list[str] = field(default_factory=list)
 
     def publish(self) -> None:
         if path := os.environ.get(FILE_VARIABLE):

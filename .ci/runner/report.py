@@ -48,7 +48,8 @@ class Report:
     def outcome(self) -> Outcome:
         return Outcome(
             passed=[str(result) for result in self.results if result.passed],
-            failed=[str(result) for result in self.results if not result.passed] + self.failed_phases(),
+            failed=[str(result) for result in self.results if not result.passed],
+            failed_phases=self.failed_phases(),
             flaky=[str(result) for result in self.flaky],
             skipped=self.skipped,
         )

@@ -55,7 +55,7 @@ def main() -> int:
         earlier = results.on_commit(recorded, name, commit)
         attempt = run_suite(name, commands[name], commit, len(earlier) + 1)
         require_clean(commit)
-        recorded[name] = [*earlier, attempt]
+        recorded[name] = results.with_attempt(earlier, attempt)
         results.save(recorded, RESULTS)
         print(f"    {results.verdict(recorded[name])}", flush=True)
     print(results.table(list(commands), recorded, commit))

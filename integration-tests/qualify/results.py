@@ -43,6 +43,11 @@ def on_commit(results: Results, suite: str, commit: str) -> list[Attempt]:
     return [attempt for attempt in results.get(suite, []) if attempt.commit == commit]
 
 
+def with_attempt(earlier: list[Attempt], attempt: Attempt) -> list[Attempt]:
+    """An attempt that ran no test, for example without root, was no first run."""
+    return [each for each in earlier if each.outcome.passed or each.outcome.failed] + [attempt]
+
+
 def remaining(suites: list[str], results: Results, commit: str) -> list[str]:
     """The suites that have not run on this commit, and then those that have failed on it."""
     attempts = {suite: on_commit(results, suite, commit) for suite in suites}
@@ -64,7 +69,7 @@ def is_qualified(suites: list[str], results: Results, commit: str) -> bool:
 
 def problems(suite: str, attempts: list[Attempt]) -> list[str]:
     """A test is flaky if it has both failed and passed."""
-    failed = {name for attempt in attempts for name in attempt.outcome.failed}
+    failed = {name for attempt in attempts for name in [*attempt.outcome.failed, *attempt.outcome.failed_phases]}
     passed = {name for attempt in attempts for name in [*attempt.outcome.passed, *attempt.outcome.flaky]}
     return [f"* {'Flaky' if name in passed else 'Failed'} in {suite}: {name}" for name in sorted(failed)]
 

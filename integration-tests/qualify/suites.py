@@ -11,6 +11,7 @@ MAKE_VARIABLES = (
     *("MAKEFLAGS", "MFLAGS", "PART", "ONLY", "FILTER", "FOCUS", "SEED"),
     *("CASES", "LIVES", "ROUNDS", "MINUTES", "PROFILE"),
 )
+SETTING_PREFIXES = ("KEELSON_", "SIMULATION_", "NEXTEST_", "PROPTEST_")
 
 
 def all_suites(commit: str) -> dict[str, list[str]]:
@@ -46,5 +47,5 @@ def clean_environment(environment: Mapping[str, str]) -> dict[str, str]:
     return {
         name: value
         for name, value in environment.items()
-        if not name.startswith(("KEELSON_", "SIMULATION_")) and name not in MAKE_VARIABLES
+        if not name.startswith(SETTING_PREFIXES) and name not in MAKE_VARIABLES
     }

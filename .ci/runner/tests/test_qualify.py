@@ -31,6 +31,11 @@ class QualifyTest(unittest.TestCase):
             self.assertEqual(results.is_qualified(["a"], recorded, NEW), qualifies, attempts)
             self.assertEqual(results.remaining(["a"], recorded, NEW), ["a"] * remains, attempts)
 
+    def test_attempt_without_tests_is_no_first_run(self):
+        not_installed = results.Attempt(NEW, 2, 1, Outcome(failed_phases=["install"]))
+        self.assertEqual(results.with_attempt([not_installed], PASSED), [PASSED])
+        self.assertEqual(results.with_attempt([FAILED], PASSED), [FAILED, PASSED])
+
     def test_failed_suites_run_again_after_the_others(self):
         self.assertEqual(results.remaining(["a", "b"], {"a": [FAILED]}, NEW), ["b", "a"])
 
@@ -55,5 +60,5 @@ class QualifyTest(unittest.TestCase):
         self.assertRaises(ValueError, suites.select, names, ["chaos"])
 
     def test_callers_filters_do_not_reach_a_suite(self):
-        environment = {"MAKEFLAGS": "PART=full", "KEELSON_SKIP": "k9s", "FOCUS": "x", "CARGO_TARGET_DIR": "t"}
+        environment = {"MAKEFLAGS": "PART=full", "KEELSON_SKIP": "k9s", "NEXTEST_RETRIES": "2", "CARGO_TARGET_DIR": "t"}
         self.assertEqual(suites.clean_environment(environment), {"CARGO_TARGET_DIR": "t"})
