@@ -46,6 +46,31 @@ fn first_to_expire(machine: &Machine) -> String {
 }
 
 #[test]
+fn renewal_leaves_no_daemon_stopped_if_the_api_server_fails_or_it_is_killed() {
+    let directory = tempfile::tempdir().expect("temporary folder");
+    copy_binaries(directory.path());
+    let one = Machine::boot("halted", &[(directory.path(), "/keelson")]);
+    keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    one.sh("systemctl stop keelson-config; mkdir /etc/systemd/system/kube-apiserver.service.d");
+    let drop_in = "/etc/systemd/system/kube-apiserver.service.d/obstacle.conf";
+    for before_start in [
+        "+test ! -e /root/broken",
+        "-+systemctl kill --signal=KILL keelson-renew",
+    ] {
+        one.write(drop_in, format!("[Service]\nExecStartPre={before_start}\n").as_bytes());
+        let before = one.property("kube-scheduler", "MainPID");
+        one.sh(&format!(
+            "systemctl daemon-reload; touch /root/broken {PKI}/kube-scheduler.crt"
+        ));
+        let renewal = one.try_run(["systemctl", "start", "keelson-renew"]);
+        assert!(!renewal.status.success(), "{before_start}");
+        one.sh("rm /root/broken");
+        DAEMONS.iter().for_each(|daemon| wait_until_active(&one, daemon));
+        assert_ne!(one.property("kube-scheduler", "MainPID"), before, "{before_start}");
+    }
+}
+
+#[test]
 fn certificates_renew_and_cas_rotate_under_load() {
     let directory = tempfile::tempdir().expect("temporary folder");
     copy_binaries(directory.path());

@@ -117,24 +117,38 @@ pub fn restart_one(unit: &str) -> Result<()> {
 }
 
 fn restart(groups: &[&[&str]]) -> Result<()> {
-    if groups.contains(&LEADER_ELECTED_UNITS) {
-        host::run("systemctl", &[&["stop"], LEADER_ELECTED_UNITS].concat())?;
+    let started = jiff::Timestamp::now();
+    let control_plane = [LEADER_ELECTED_UNITS, API_SERVER_UNITS];
+    let is_queued = groups.contains(&LEADER_ELECTED_UNITS);
+    if is_queued {
+        // By their `After=`, systemd stops these in this order and starts them in reverse. It finishes the jobs even if
+        // the API server fails or this process is killed, so no daemon stays stopped.
+        host::run(
+            "systemctl",
+            &[&["restart", "--no-block"], control_plane.concat().as_slice()].concat(),
+        )?;
     }
     for units in groups {
-        // The units notify readiness, so this blocks until they are ready.
-        host::run("systemctl", &[&["restart"], *units].concat())
-            .map_err(|error| startup_error(units).unwrap_or(error))?;
+        // `start` joins a queued restart. The units notify readiness, so both block until they are ready.
+        let verb = if is_queued && control_plane.contains(units) {
+            "start"
+        } else {
+            "restart"
+        };
+        host::run("systemctl", &[&[verb], *units].concat())
+            .map_err(|error| startup_error(units, started).unwrap_or(error))?;
     }
     Ok(())
 }
 
-/// The last error logged by the first unit that failed to start.
-fn startup_error(units: &[&str]) -> Option<anyhow::Error> {
+/// The last error that the first failed unit has logged `since`.
+fn startup_error(units: &[&str], since: jiff::Timestamp) -> Option<anyhow::Error> {
     let is_down = |unit: &&&str| host::run("systemctl", &["is-active", "--quiet", unit]).is_err();
     let unit = units.iter().find(is_down)?;
+    let since = format!("--since=@{}", since.as_second());
     let journal = host::run(
         "journalctl",
-        &["--no-pager", "--output=cat", "--lines=50", "--unit", unit],
+        &["--no-pager", "--output=cat", "--lines=50", &since, "--unit", unit],
     )
     .ok()?;
     let message = last_error_line(&journal, unit)?;
