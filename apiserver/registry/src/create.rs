@@ -143,7 +143,10 @@ impl Registry {
         faults.extend(types::workload_size::validate(&kind.storage, &object, None));
         faults.extend(kind.strategy.validate(&cx, &object));
         if !faults.is_empty() {
-            return Err(Error::invalid(&kind.group_kind(), &access.attributes.name, faults));
+            let preceding = kind.strategy.preceding_error(&cx, &object, None, &faults).await;
+            return Err(
+                preceding.unwrap_or_else(|| Error::invalid(&kind.group_kind(), &access.attributes.name, faults))
+            );
         }
         warnings.extend(add_warnings(kind.strategy.warnings(&object, None)));
         self.admission.validate(&request, &object).await?;

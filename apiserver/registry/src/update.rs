@@ -301,12 +301,9 @@ impl Registry {
             kind.strategy.validate_update(&WriteContext { warned, ..*cx }, old, old)
         });
         if !faults.is_empty() {
-            let name = &access.attributes.name;
-            return Err(AttemptOutcome::Refused(Error::invalid(
-                &kind.group_kind(),
-                name,
-                faults,
-            )));
+            let preceding = kind.strategy.preceding_error(cx, new, Some(old), &faults).await;
+            let invalid = || Error::invalid(&kind.group_kind(), &access.attributes.name, faults);
+            return Err(AttemptOutcome::Refused(preceding.unwrap_or_else(invalid)));
         }
         // A status update may change annotations but does not change the desired state.
         if kind.strategy.tracks_generation() && access.attributes.subresource != "status" {

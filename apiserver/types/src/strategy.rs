@@ -70,6 +70,17 @@ pub trait Strategy: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Runs if validation has found `faults`. Returns the error that upstream reports instead, from an earlier step.
+    async fn preceding_error(
+        &self,
+        _cx: &WriteContext<'_>,
+        _new: &Value,
+        _old: Option<&Value>,
+        _faults: &ErrorList,
+    ) -> Option<api::Error> {
+        None
+    }
+
     /// Drops what a client may not set on create. The default removes `status` if it is a subresource.
     fn prepare_create(&self, cx: &WriteContext<'_>, object: &mut Value) {
         if has_status(cx.resource) {

@@ -149,12 +149,6 @@ impl Strategy for Service {
         let cluster = allocators::families(cx.store).await?;
         let faults = families::complete(new, old, &cluster);
         if faults.is_empty() {
-            // Upstream allocates before it validates, so an unavailable address or port is the only cause that it reports.
-            let errors = self.validate(cx, new);
-            if !errors.is_empty() && !errors.iter().any(crate::ip::is_strict_error) {
-                let allocated = allocators::service(cx, &mut new.clone(), old).await;
-                return allocated.err().filter(api::Error::is_invalid).map_or(Ok(()), Err);
-            }
             return Ok(());
         }
         Err(api::Error::invalid(
@@ -162,6 +156,21 @@ impl Strategy for Service {
             text(new, "/metadata/name"),
             faults,
         ))
+    }
+
+    /// Upstream allocates before it validates, so an unavailable address or port is the only cause that it reports.
+    async fn preceding_error(
+        &self,
+        cx: &WriteContext<'_>,
+        new: &Value,
+        old: Option<&Value>,
+        faults: &ErrorList,
+    ) -> Option<api::Error> {
+        if !cx.subresource.is_empty() || faults.iter().any(crate::ip::is_strict_error) {
+            return None;
+        }
+        let allocated = allocators::service(cx, &mut new.clone(), old).await;
+        allocated.err().filter(api::Error::is_invalid)
     }
 
     async fn before_create(
