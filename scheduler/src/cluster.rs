@@ -285,9 +285,7 @@ impl ClusterCache {
         let Some(PlacedPod { node, pod }) = self.placed.remove(key) else {
             return false;
         };
-        if self.placed.len() < self.placed.capacity() / 8 {
-            self.placed.shrink_to(self.placed.len() * 2);
-        }
+        daemon::tables::shrink_if_sparse(&mut self.placed);
         self.volumes.remove_pod(&pod);
         if let Some(&at) = self.index.get(&node) {
             self.counts.remove(&pod, self.nodes[at].slot);

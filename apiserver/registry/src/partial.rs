@@ -1,7 +1,8 @@
 //! Partial decoding of stored objects, for changes that leave most fields alone. Skipped fields are neither decoded nor
 //! re-encoded.
 
-use api::codec::wire::{put_varint, varint};
+use api::codec::wire::put_varint;
+use types::raw_fields::{RawField, fields, payload};
 
 /// Which fields of a message to skip, by field number.
 #[derive(Clone, Copy, Debug)]
@@ -18,9 +19,6 @@ impl SkipRule {
         }
     }
 }
-
-/// A field number and the field's encoded bytes.
-type RawField<'a> = (u32, &'a [u8]);
 
 /// The skipped fields, grouped by their top-level field.
 #[derive(Debug)]
@@ -74,71 +72,10 @@ pub(crate) fn join(part: &[u8], mut rest: SkippedFields<'_>) -> Option<Vec<u8>> 
     Some(object)
 }
 
-/// A field to keep, with the subfields to keep; an empty list keeps the whole field.
-pub(crate) struct FieldProjection(pub u32, pub &'static [FieldProjection]);
-
-/// Reduces a message to the `kept` fields. `None` for malformed input.
-pub(crate) fn project(message: &[u8], kept: &[FieldProjection]) -> Option<Vec<u8>> {
-    let mut part = Vec::new();
-    for field in fields(message) {
-        let (tag, raw) = field?;
-        match kept.iter().find(|FieldProjection(of, _)| *of == tag) {
-            None => {}
-            Some(FieldProjection(_, [])) => part.extend_from_slice(raw),
-            Some(FieldProjection(_, within)) => {
-                let inner = project(payload(raw)?, within)?;
-                put_varint(&mut part, u64::from(tag) << 3 | 2);
-                put_varint(&mut part, inner.len() as u64);
-                part.extend_from_slice(&inner);
-            }
-        }
-    }
-    Some(part)
-}
-
 fn put_message(out: &mut Vec<u8>, tag: u32, fields: &[RawField<'_>]) {
     put_varint(out, u64::from(tag) << 3 | 2);
     put_varint(out, fields.iter().map(|(_, raw)| raw.len() as u64).sum());
     fields.iter().for_each(|(_, raw)| out.extend_from_slice(raw));
-}
-
-/// Iterates over a message's fields. A `None` item marks malformed input and ends the iteration.
-fn fields(message: &[u8]) -> impl Iterator<Item = Option<RawField<'_>>> {
-    let mut rest = message;
-    std::iter::from_fn(move || {
-        if rest.is_empty() {
-            return None;
-        }
-        let field = read_field(&mut rest);
-        if field.is_none() {
-            rest = &[];
-        }
-        Some(field)
-    })
-}
-
-fn read_field<'a>(rest: &mut &'a [u8]) -> Option<RawField<'a>> {
-    let all = *rest;
-    let key = varint(rest)?;
-    let length = match key & 7 {
-        0 => {
-            varint(rest)?;
-            0
-        }
-        1 => 8,
-        2 => usize::try_from(varint(rest)?).ok()?,
-        5 => 4,
-        _ => return None,
-    };
-    *rest = rest.get(length..)?;
-    Some((u32::try_from(key >> 3).ok()?, &all[..all.len() - rest.len()]))
-}
-
-/// The payload of a length-delimited field.
-fn payload(mut raw: &[u8]) -> Option<&[u8]> {
-    let is_message = varint(&mut raw)? & 7 == 2;
-    varint(&mut raw)?;
-    is_message.then_some(raw)
 }
 
 #[cfg(test)]

@@ -8,9 +8,9 @@ use std::sync::{Arc, LazyLock};
 
 use store::{EntryView, StoreEntry};
 use types::access::UserInfo;
+use types::raw_fields::{FieldProjection, project};
 
 use crate::AuthorizedRequest;
-use crate::partial::{FieldProjection, project};
 
 const KUBE_PROXY_USER: &str = "system:kube-proxy";
 

@@ -12,6 +12,7 @@ pub mod header_values;
 pub mod meta;
 pub mod objects;
 pub mod options;
+pub mod raw_fields;
 pub mod rules;
 pub mod strategy;
 pub mod table;

@@ -25,14 +25,24 @@ pub(crate) type CallFuture<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
 /// The generated client, for one call.
 pub(crate) struct RawClient(pub(crate) ClusterClient<Channel>);
 
+async fn with_timeout<T>(
+    call: impl Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T> {
+    let response = tokio::time::timeout(CALL_TIMEOUT, call).await;
+    Ok(response.map_err(|_| timeout_error())??.into_inner())
+}
+
+/// `write_log` records the calls that are marked with it.
 macro_rules! calls {
-    ($($method:ident($request:ty) -> $reply:ty;)*) => {
+    ($($method:ident($request:ty) -> $reply:ty $(, $log:ident)?;)*) => {
         impl RawClient {
             $(
                 pub(crate) fn $method(mut self, request: $request) -> CallFuture<$reply> {
                     Box::pin(async move {
-                        let answer = tokio::time::timeout(CALL_TIMEOUT, self.0.$method(request)).await;
-                        Ok(answer.map_err(|_| timeout_error())??.into_inner())
+                        $(let logged = $log::begin(&request);)?
+                        let outcome = with_timeout(self.0.$method(request)).await;
+                        $($log::end(logged, &outcome);)?
+                        outcome
                     })
                 }
             )*
@@ -46,33 +56,9 @@ calls! {
     watch(pb::WatchRequest) -> Streaming<pb::WatchReply>;
     update_statuses(pb::UpdateStatusesRequest) -> pb::UpdateStatusesReply;
     bind(pb::BindRequest) -> pb::BindReply;
-}
-
-/// Defines the calls that [`write_log`] records.
-macro_rules! logged_calls {
-    ($($method:ident($request:ty) -> $reply:ty;)*) => {
-        impl RawClient {
-            $(
-                pub(crate) fn $method(mut self, request: $request) -> CallFuture<$reply> {
-                    Box::pin(async move {
-                        let logged = write_log::begin(&request);
-                        let outcome = match tokio::time::timeout(CALL_TIMEOUT, self.0.$method(request)).await {
-                            Ok(answer) => answer.map(tonic::Response::into_inner).map_err(Error::from),
-                            Err(_) => Err(timeout_error()),
-                        };
-                        write_log::end(logged, &outcome);
-                        outcome
-                    })
-                }
-            )*
-        }
-    };
-}
-
-logged_calls! {
-    create(pb::CreateRequest) -> pb::ObjectReply;
-    update(pb::UpdateRequest) -> pb::ObjectReply;
-    patch(pb::PatchRequest) -> pb::ObjectReply;
-    delete(pb::DeleteRequest) -> pb::DeleteReply;
-    delete_collection(pb::DeleteCollectionRequest) -> pb::DeleteCollectionReply;
+    create(pb::CreateRequest) -> pb::ObjectReply, write_log;
+    update(pb::UpdateRequest) -> pb::ObjectReply, write_log;
+    patch(pb::PatchRequest) -> pb::ObjectReply, write_log;
+    delete(pb::DeleteRequest) -> pb::DeleteReply, write_log;
+    delete_collection(pb::DeleteCollectionRequest) -> pb::DeleteCollectionReply, write_log;
 }

@@ -137,9 +137,7 @@ impl<T> CacheState<T> {
     /// Returns `None` if the object was not cached.
     pub(crate) fn remove(&mut self, key: &ObjectKey) -> Option<Event<T>> {
         let old = self.objects.remove(key)?;
-        if self.objects.len() < self.objects.capacity() / 8 {
-            self.objects.shrink_to(self.objects.len() * 2);
-        }
+        daemon::tables::shrink_if_sparse(&mut self.objects);
         for index in &mut self.indexes {
             index.remove(key, index.values_of(&old));
         }

@@ -28,6 +28,7 @@ pub mod notify;
 pub mod pem;
 mod shutdown;
 mod slis;
+pub mod tables;
 mod task;
 pub mod tasks;
 pub mod text;

@@ -8,6 +8,7 @@ use daemon::Shutdown;
 use serde_json::Value;
 use store::reflector::{StoreConsumer, StoreReflector};
 use store::{EntryChange, ListQuery, ListResult, ReadAt, Store, StoreEntry, StoreError, StoreEvent};
+use types::raw_fields::{FieldProjection, project};
 use types::wire::{self, SPEC, WireValue};
 
 use super::graph::NodeGraph;
@@ -41,7 +42,8 @@ const VALUE_FROM: u32 = 3;
 const VOLUME_SOURCE: u32 = 2;
 const PROJECTED: u32 = 26;
 const PROJECTIONS: u32 = 1;
-const PROJECTED_OBJECTS: &[u32] = &[1, 3];
+const PROJECTED_SECRET: u32 = 1;
+const PROJECTED_CONFIG_MAP: u32 = 3;
 
 /// A change to one object; `object` is `None` for a deletion.
 struct IndexUpdate<'a> {
@@ -100,22 +102,18 @@ fn container_graph_fields(container: &[u8]) -> Vec<u8> {
 
 /// Nearly every pod has a projected volume, most of which refers to no object.
 fn volume_graph_fields(volume: &[u8]) -> Cow<'_, [u8]> {
-    let Some(projected) = wire::bytes(volume, VOLUME_SOURCE).and_then(|source| wire::bytes(source, PROJECTED)) else {
-        return volume.into();
-    };
-    let [mut projections, mut source, mut part] = [const { Vec::new() }; 3];
-    for field in wire::fields(projected) {
-        if let (PROJECTIONS, WireValue::Bytes(projection)) = field {
-            wire::put_bytes(
-                &mut projections,
-                PROJECTIONS,
-                &wire::select_fields(projection, PROJECTED_OBJECTS),
-            );
-        }
-    }
-    wire::put_bytes(&mut source, PROJECTED, &projections);
-    wire::put_bytes(&mut part, VOLUME_SOURCE, &source);
-    part.into()
+    const OBJECTS: &[FieldProjection] = &[
+        FieldProjection(PROJECTED_SECRET, &[]),
+        FieldProjection(PROJECTED_CONFIG_MAP, &[]),
+    ];
+    const KEPT: FieldProjection = FieldProjection(
+        VOLUME_SOURCE,
+        &[FieldProjection(PROJECTED, &[FieldProjection(PROJECTIONS, OBJECTS)])],
+    );
+    let projected = wire::bytes(volume, VOLUME_SOURCE).and_then(|source| wire::bytes(source, PROJECTED));
+    projected
+        .and_then(|_| project(volume, &[KEPT]))
+        .map_or(volume.into(), Cow::Owned)
 }
 
 fn graph_fields<'v>(resource: &str, value: &'v [u8]) -> Cow<'v, [u8]> {

@@ -51,6 +51,7 @@ impl NodeGraph {
         let key = (namespace.to_owned(), name.to_owned());
         if let Some((node, objects)) = self.pods.remove(&key) {
             self.release(&node, &objects);
+            daemon::tables::shrink_if_sparse(&mut self.pods);
         }
         let Some(pod) = pod else { return };
         let node = text(pod, "/spec/nodeName").to_owned();
