@@ -190,7 +190,7 @@ fn validate_csr(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     }
     if old.is_null() {
         usages.items().for_each(|usage| usage.one_of(errors, &USAGES));
-        crate::common::no_duplicates(&usages, "", errors);
+        usages.no_duplicates(errors, "");
     }
     if old.is_null() && signer.str() == "kubernetes.io/legacy-unknown" {
         signer.invalid(errors, "the legacy signerName is not allowed via this API version");

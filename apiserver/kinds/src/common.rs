@@ -97,7 +97,7 @@ pub(crate) fn conditions(list: &FieldCursor<'_>, errors: &mut ErrorList) {
     const REASON: usize = 1 << 10;
     const MESSAGE: usize = 32 << 10;
     const FORM: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
-    no_duplicates(list, "type", errors);
+    list.no_duplicates(errors, "type");
     for condition in list.items() {
         condition.get("type").check(errors, names::qualified_name);
         condition.get("status").one_of(errors, &["False", "True", "Unknown"]);
@@ -123,19 +123,6 @@ pub(crate) fn conditions(list: &FieldCursor<'_>, errors: &mut ErrorList) {
             if field.str().len() > limit {
                 field.too_long(errors, limit);
             }
-        }
-    }
-}
-
-/// Reports each element, or its field `name`, that equals an earlier one. Unlike [`FieldCursor::unique`],
-/// this includes empty values.
-pub fn no_duplicates(list: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
-    let mut seen = std::collections::HashSet::new();
-    for item in list.items() {
-        let field = if name.is_empty() { item } else { item.get(name) };
-        let value = if field.exists() { field.value.clone() } else { json!("") };
-        if !seen.insert(value.to_string()) {
-            field.duplicate_of(errors, value, "");
         }
     }
 }

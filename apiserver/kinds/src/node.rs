@@ -230,7 +230,7 @@ fn validate_common_update(root: &FieldCursor<'_>, old: &Value, errors: &mut Erro
     let spec = root.get("spec");
     let status = root.get("status");
     let addresses = status.get("addresses");
-    addresses.unique(errors, "");
+    addresses.no_duplicates_unless_empty(errors, "");
     let before = list(old, "/spec/podCIDRs");
     let now = list(spec.value, "/podCIDRs");
     if !before.is_empty() {

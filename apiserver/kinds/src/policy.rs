@@ -138,7 +138,7 @@ pub(crate) static RUNTIME_CLASS: SimpleStrategy = SimpleStrategy {
         for toleration in tolerations.items() {
             super::pod::placement::toleration(&toleration, errors);
         }
-        crate::common::no_duplicates(&tolerations, "", errors);
+        tolerations.no_duplicates(errors, "");
     },
     validate_update: |root, old, errors| root.get("handler").immutable(errors, &old["handler"]),
     columns: &[TableColumn::NAME, TableColumn::text("Handler"), TableColumn::AGE],

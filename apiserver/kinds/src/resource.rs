@@ -335,7 +335,7 @@ fn identifier(cursor: &FieldCursor<'_>, id: &str, errors: &mut ErrorList) {
 fn references(list: &FieldCursor<'_>, request_names: &Requests<'_>, errors: &mut ErrorList) {
     if check_max_items(list, MAX_ITEMS, errors) {
         list.items().for_each(|one| reference(&one, request_names, errors));
-        crate::common::no_duplicates(list, "", errors);
+        list.no_duplicates(errors, "");
     }
 }
 
@@ -505,7 +505,7 @@ fn device_status(device: &FieldCursor<'_>, allocated: &[String], errors: &mut Er
         addresses
             .items()
             .for_each(|address| super::ip::interface_address(&address, errors));
-        addresses.unique(errors, "");
+        addresses.no_duplicates_unless_empty(errors, "");
     }
 }
 
@@ -550,8 +550,8 @@ pub(crate) fn binding_conditions(device: &FieldCursor<'_>, errors: &mut ErrorLis
             }
         }
     }
-    crate::common::no_duplicates(&good, "", errors);
-    crate::common::no_duplicates(&bad, "", errors);
+    good.no_duplicates(errors, "");
+    bad.no_duplicates(errors, "");
     let goods: std::collections::HashSet<&str> = good.items().map(|name| name.str()).collect();
     for name in bad.items() {
         if goods.contains(name.str()) {

@@ -327,7 +327,7 @@ fn valid_values(values: &FieldCursor<'_>, default: Quantity, capacity: Quantity,
                 );
             }
         }
-        values.unique(errors, "");
+        values.no_duplicates_unless_empty(errors, "");
     }
     if !amounts.contains(&default) {
         values.invalid_as(

@@ -267,15 +267,13 @@ pub(crate) static CSI_DRIVER: SimpleStrategy = SimpleStrategy {
         let applies = is_changed && !tokens.is_empty() && !spec.get("serviceAccountTokenInSecrets").exists();
         Vec::from_iter(applies.then(|| ADVICE.to_owned()))
     },
-    validate_create: |root, errors| {
-        crate::common::no_duplicates(&root.get("spec").get("tokenRequests"), "audience", errors)
-    },
+    validate_create: |root, errors| root.get("spec").get("tokenRequests").no_duplicates(errors, "audience"),
     validate_update: |root, old, errors| {
         let spec = root.get("spec");
         // A stored driver may have the empty audience twice.
         let tokens = spec.get("tokenRequests");
         if !semantically_equal(tokens.value, &old["spec"]["tokenRequests"]) {
-            crate::common::no_duplicates(&tokens, "audience", errors);
+            tokens.no_duplicates(errors, "audience");
         }
         // Upstream's name for the first field differs slightly from its JSON name.
         for (shown, name) in [
@@ -483,7 +481,7 @@ fn topologies(terms: &FieldCursor<'_>, errors: &mut ErrorList) {
             if values.is_empty() {
                 values.required(errors, "");
             }
-            crate::common::no_duplicates(&values, "", errors);
+            values.no_duplicates(errors, "");
             key.check(errors, names::qualified_name);
             let set = values.items().map(|v| v.str().to_owned()).collect();
             if shape.insert(key.str().to_owned(), set).is_some() {

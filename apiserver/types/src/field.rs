@@ -356,13 +356,23 @@ impl<'a> FieldCursor<'a> {
         }
     }
 
-    /// Reports duplicates among the list's strings, or among its elements' `name` fields.
-    pub fn unique(&self, errors: &mut ErrorList, name: &str) {
+    /// Reports each element, or its field `name`, that equals an earlier one. An absent value counts as `""`.
+    pub fn no_duplicates(&self, errors: &mut ErrorList, name: &str) {
+        self.report_duplicates(errors, name, |_| true);
+    }
+
+    /// Like [`Self::no_duplicates`], but empty values may repeat.
+    pub fn no_duplicates_unless_empty(&self, errors: &mut ErrorList, name: &str) {
+        self.report_duplicates(errors, name, |field| !field.is_empty());
+    }
+
+    fn report_duplicates(&self, errors: &mut ErrorList, name: &str, counts: impl Fn(&FieldCursor<'_>) -> bool) {
         let mut seen = std::collections::HashSet::new();
         for item in self.items() {
             let field = if name.is_empty() { item } else { item.get(name) };
-            if !field.is_empty() && !seen.insert(field.value.to_string()) {
-                field.duplicate(errors);
+            let value = if field.exists() { field.value.clone() } else { "".into() };
+            if counts(&field) && !seen.insert(value.to_string()) {
+                field.duplicate_of(errors, value, "");
             }
         }
     }

@@ -42,7 +42,7 @@ pub(crate) fn validating_policy(root: &FieldCursor<'_>, errors: &mut ErrorList) 
     for one in annotations.items() {
         annotation(&one, name.str(), &uses, errors);
     }
-    crate::common::no_duplicates(&annotations, "key", errors);
+    annotations.no_duplicates(errors, "key");
 }
 
 /// Validates the fields common to all policy kinds; returns the variables available to their expressions.

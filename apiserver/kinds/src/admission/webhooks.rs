@@ -76,7 +76,7 @@ fn validate_webhooks(root: &FieldCursor<'_>, errors: &mut ErrorList) {
         validate_webhook(&hook, errors);
         review_versions(&hook.get("admissionReviewVersions"), errors);
     }
-    hooks.unique(errors, "name");
+    hooks.no_duplicates_unless_empty(errors, "name");
 }
 
 fn validate_webhook(hook: &FieldCursor<'_>, errors: &mut ErrorList) {
@@ -327,7 +327,7 @@ pub(crate) fn match_conditions(conditions: &FieldCursor<'_>, params: bool, error
             name.invalid_all(errors, api::names::qualified_name(name.str()));
         }
     }
-    conditions.unique(errors, "name");
+    conditions.no_duplicates_unless_empty(errors, "name");
 }
 
 #[cfg(test)]

@@ -7,8 +7,6 @@ use api::names;
 use serde_json::Value;
 use types::field::{ErrorList, FieldCursor, by_name, list, text};
 
-use crate::common::no_duplicates;
-
 const MAX_HEALTH_MESSAGE_BYTES: usize = 1024;
 
 pub(super) fn validate(status: &FieldCursor<'_>, spec: &Value, errors: &mut ErrorList) {
@@ -77,7 +75,7 @@ fn health(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
             message.too_long(errors, MAX_HEALTH_MESSAGE_BYTES);
         }
     }
-    no_duplicates(devices, "resourceID", errors);
+    devices.no_duplicates(errors, "resourceID");
 }
 
 fn extended_claim(claim: &FieldCursor<'_>, spec: &Value, errors: &mut ErrorList) {

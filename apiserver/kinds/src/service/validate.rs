@@ -166,7 +166,7 @@ pub(crate) fn addresses(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
     for family in families.items() {
         family.one_of(errors, &["IPv4", "IPv6"]);
     }
-    crate::common::no_duplicates(&families, "", errors);
+    families.no_duplicates(errors, "");
     spec.get("ipFamilyPolicy")
         .one_of_if_set(errors, values("ServiceSpec", "ipFamilyPolicy"));
     let mut broken = false;
