@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::ObjectKey;
 use api::core::v1::{ConfigMap, Namespace};
 use api::ingress::{CONTROLLER, is_served};
 use api::meta::ObjectMeta;
-use api::{GroupVersionResource, ObjectKey};
 use client::{Cache, Client, CustomObject, Event, EventRecorder, EventType, Informer, ListParams, Patch};
 use controller::{Action, Error};
 use daemon::Shutdown;
@@ -22,10 +22,9 @@ use hostnames::{
 };
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::Deserialize;
 use serde_json::json;
 
-use super::ingress_informers::{CertificateRef, GROUP, GatewaySpec, IngressCaches, parent};
+use super::ingress_informers::{GatewaySpec, IngressCaches, RouteSpec, parent};
 use crate::setup::{ControllerSetup, LazyCache};
 
 /// Rate-limits writes: every node receives the whole ledger, and gateways do not wait for it.
@@ -59,19 +58,11 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     });
 }
 
-/// The hosts and parents of an HTTPRoute, GRPCRoute or TLSRoute.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct RouteSpec {
-    parent_refs: Vec<CertificateRef>,
-    hostnames: Vec<String>,
-}
-
 /// The caches used to determine ownership.
 pub(crate) struct OwnershipCaches {
     /// Ingresses, Gateways and ListenerSets.
     pub routing: IngressCaches,
-    routes: [Cache<CustomObject<RouteSpec>>; 3],
+    routes: [LazyCache<CustomObject<RouteSpec>>; 3],
     policy: Cache<ConfigMap>,
     ledger: Cache<ConfigMap>,
     namespaces: LazyCache<Namespace>,
@@ -82,10 +73,8 @@ pub(crate) fn watch(
     setup: &mut ControllerSetup,
     handler: impl Fn() + Clone + Send + Sync + 'static,
 ) -> OwnershipCaches {
-    let routes = ["httproutes", "grpcroutes", "tlsroutes"].map(|name| {
-        let resource = GroupVersionResource::new(GROUP, "v1", name);
+    let routes = setup.ingress_informers.routes.each_mut().map(|informer| {
         let handler = handler.clone();
-        let informer = Informer::custom(&setup.client, &resource, &ListParams::default());
         let on_event = move |event: &Event<CustomObject<RouteSpec>>| {
             // Most updates change only the status or rules, and each reconcile scans all hosts.
             let is_same = matches!(event, Event::Updated { old, new }
@@ -94,7 +83,8 @@ pub(crate) fn watch(
                 handler();
             }
         };
-        informer.on_event(on_event).start(&setup.shutdown)
+        informer.on_event(on_event);
+        informer.lazy_cache()
     });
     let [policy, ledger] = [POLICY_CONFIG_MAP, LEDGER_CONFIG_MAP].map(|name| {
         let params = ListParams::namespace(NAMESPACE).fields(&format!("metadata.name={name}"));
@@ -215,7 +205,7 @@ fn gateway_claims(sources: &OwnershipCaches) -> Vec<HostClaim> {
     let mut gateways = caches.gateways.list();
     let sets = caches.sets.list();
     gateways.retain(|gateway| classes.contains(gateway.spec.gateway_class_name.as_str()));
-    let routes: Vec<_> = sources.routes.iter().flat_map(Cache::list).collect();
+    let routes: Vec<_> = sources.routes.iter().flat_map(LazyCache::list).collect();
     claims::of_gateway_api(
         gateways.iter().map(|gateway| listeners(gateway, Vec::new())),
         sets.iter()

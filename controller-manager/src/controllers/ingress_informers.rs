@@ -101,6 +101,14 @@ pub(crate) fn is_accepted(set: &CustomObject<GatewaySpec>) -> bool {
     conditions.any(|condition| condition["type"] == "Accepted" && condition["status"] == "True")
 }
 
+/// The hosts and parents of an HTTPRoute, GRPCRoute or TLSRoute.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RouteSpec {
+    pub parent_refs: Vec<CertificateRef>,
+    pub hostnames: Vec<String>,
+}
+
 /// The informers, before they are started.
 pub struct IngressInformers {
     /// Without their paths and backends.
@@ -109,6 +117,8 @@ pub struct IngressInformers {
     pub gateways: SharedInformer<CustomObject<GatewaySpec>>,
     pub classes: SharedInformer<CustomObject<GatewayClassSpec>>,
     pub sets: SharedInformer<CustomObject<GatewaySpec>>,
+    /// Only for host ownership, so they are not part of [`IngressCaches`].
+    pub routes: [SharedInformer<CustomObject<RouteSpec>>; 3],
 }
 
 /// The caches of [`IngressInformers`].
@@ -134,10 +144,12 @@ impl IngressInformers {
             gateways: Informer::custom(client, &resource("gateways"), &params).into(),
             classes: Informer::custom(client, &resource("gatewayclasses"), &params).into(),
             sets: Informer::custom(client, &resource("listenersets"), &params).into(),
+            routes: ["httproutes", "grpcroutes", "tlsroutes"]
+                .map(|name| Informer::custom(client, &resource(name), &params).into()),
         }
     }
 
-    /// Calls `handler` after every change to any of these kinds.
+    /// Calls `handler` after every change to any of these kinds, except routes.
     pub(crate) fn on_change(&mut self, handler: impl Fn() + Clone + Send + Sync + 'static) {
         fn any<K>(handler: impl Fn() + Send + Sync + 'static) -> impl Fn(&Event<K>) + Send + Sync + 'static {
             move |_| handler()
@@ -168,6 +180,9 @@ impl IngressInformers {
             self.gateways.start(shutdown);
             self.classes.start(shutdown);
             self.sets.start(shutdown);
+        }
+        for routes in self.routes.into_iter().filter(SharedInformer::has_handlers) {
+            routes.start(shutdown);
         }
     }
 }
