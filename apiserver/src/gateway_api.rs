@@ -84,12 +84,11 @@ async fn install_crd(boot: &Bootstrap<'_>, document: &str) -> Result<(), Error> 
     let mut wanted = parse(document)?;
     wanted["metadata"]["annotations"][OWN] = annotation(&head, VERSION).into();
     wanted["metadata"]["managedFields"] = json!([field_manager()]);
-    boot.reconcile(CRDS, wanted.clone(), |present, wanted| {
-        is_behind(present, wanted).then(|| updated(present, wanted))
+    boot.reconcile(CRDS, wanted, |present, wanted| {
+        let upgraded = is_behind(present, wanted).then(|| updated(present, wanted));
+        without_field_ownership(upgraded.as_ref().unwrap_or(present)).or(upgraded)
     })
-    .await?;
-    boot.reconcile(CRDS, wanted, |present, _| without_field_ownership(present))
-        .await
+    .await
 }
 
 /// Keelson manages only its own annotation, so that server-side apply of another release has no conflicts. The entry

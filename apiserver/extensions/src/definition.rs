@@ -77,10 +77,10 @@ enum SchemaDocument {
 }
 
 impl SchemaDocument {
-    fn new(document: &Value) -> Self {
-        let text = document.to_string();
-        match serde_json::from_str::<Value>(&text) {
-            Ok(parsed) if parsed == *document => Self::Text(text.as_str().into()),
+    /// `text` is `document` as JSON.
+    fn new(document: &Value, text: &str) -> Self {
+        match serde_json::from_str::<Value>(text) {
+            Ok(parsed) if parsed == *document => Self::Text(text.into()),
             _ => Self::Tree(document.clone()),
         }
     }
@@ -255,11 +255,12 @@ impl CrdVersion {
                 .filter(|path| !path.is_empty())
                 .map(pointer),
         });
+        let document_text = document.to_string();
         let selectable = list(version, "/selectableFields").iter();
         Self {
             served: flag(version, "/served"),
-            fingerprint: fingerprint(document),
-            document: SchemaDocument::new(document),
+            fingerprint: fingerprint(&document_text),
+            document: SchemaDocument::new(document, &document_text),
             compiled: OnceLock::new(),
             warning,
             status: version.at("/subresources/status").is_some(),
@@ -390,7 +391,7 @@ pub fn summary(mut crd: Value) -> Value {
         .flatten()
         .filter_map(|version| version.get_mut("schema"))
     {
-        *schema = fingerprint(schema).into();
+        *schema = fingerprint(&schema.to_string()).into();
     }
     types::meta::metadata_mut(&mut crd).remove("managedFields");
     crd

@@ -124,9 +124,9 @@ fn rest(object: &Value) -> Result<Vec<u8>, Error> {
 }
 
 /// Identifies a schema: the first bytes of the hash of its canonical text. Identical on every server.
-pub(crate) fn fingerprint(schema: &Value) -> u64 {
+pub(crate) fn fingerprint(schema_json: &str) -> u64 {
     use sha2::{Digest, Sha256};
-    let hash = Sha256::digest(schema.to_string());
+    let hash = Sha256::digest(schema_json);
     hash.iter()
         .take(8)
         .fold(0, |number, byte| number << 8 | u64::from(*byte))

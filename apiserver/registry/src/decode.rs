@@ -85,17 +85,6 @@ pub fn decode(
     Ok((object, faults))
 }
 
-/// A message for each field not in the schema: `unknown field "spec.foo"`.
-pub fn unknown_fields(expected: ExpectedType<'_>, value: &Value) -> Vec<String> {
-    if expected.custom.is_none() {
-        return codec::unknown_fields(expected.message, value);
-    }
-    let mut found = Vec::new();
-    // The caller gets type errors when it normalizes the value.
-    let _ = try_normalize(expected, value.clone(), Some(&mut found));
-    found
-}
-
 /// A custom object must state its own type, and correctly.
 fn check_custom_type(expected: ExpectedType<'_>, custom: &CustomStrategy, value: &Value) -> Result<(), Error> {
     let text = |field: &str| value.get(field).and_then(Value::as_str).unwrap_or("");

@@ -162,7 +162,7 @@ impl RequestForm {
     pub(crate) fn unknown_fields(&self, object: &Value) -> Vec<String> {
         match (self.shape(), self.kind.custom()) {
             (ObjectShape::Whole, None) => {
-                decode::unknown_fields(self.kind.expected_type(&self.kind.api_version()), object)
+                api::codec::unknown_fields(self.kind.expected_type(&self.kind.api_version()).message, object)
             }
             _ => Vec::new(),
         }

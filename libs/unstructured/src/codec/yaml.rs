@@ -26,11 +26,13 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<Value, Error> {
 
 /// [`parse_yaml`] and [`yaml_duplicates`], in one pass if the text is JSON.
 pub fn parse_yaml_strict(bytes: &[u8]) -> Result<(Value, Vec<String>), Error> {
-    let Some(mut value) = plain_json(utf8(bytes)?) else {
-        return Ok((parse_yaml(bytes)?, yaml_duplicates(bytes)));
+    let text = utf8(bytes)?;
+    let (mut value, duplicates) = match plain_json(text) {
+        Some(value) => (value, Vec::new()),
+        None => (single_document(text)?, duplicate_keys(text)),
     };
     whole_numbers(&mut value);
-    Ok((value, Vec::new()))
+    Ok((value, duplicates))
 }
 
 /// Parses a file of manifests, which may have several documents.
@@ -119,9 +121,11 @@ fn options(text: &str, non_finite: NonFiniteFloatPolicy) -> Options {
 /// Reports duplicate keys with the wording of upstream's strict parser: `line 3: key "a" already set in map`. The line
 /// is that of the value.
 pub fn yaml_duplicates(bytes: &[u8]) -> Vec<String> {
-    let Some(text) = utf8(bytes).ok().filter(|text| plain_json(text).is_none()) else {
-        return Vec::new();
-    };
+    let text = utf8(bytes).ok().filter(|text| plain_json(text).is_none());
+    text.map(duplicate_keys).unwrap_or_default()
+}
+
+fn duplicate_keys(text: &str) -> Vec<String> {
     let found = documents::<Duplicates>(text, NonFiniteFloatPolicy::PassThrough).unwrap_or_default();
     found.into_iter().flat_map(|found| found.0).collect()
 }
