@@ -200,13 +200,22 @@ pub(super) fn entry(input: &mut Bytes) -> Result<StoreEntry, MalformedRecord> {
 
 /// The value is copied, so that it does not keep the much larger input alive.
 pub(super) fn entry_body(key: Arc<str>, input: &mut Bytes) -> Result<StoreEntry, MalformedRecord> {
+    entry_body_with(key, input, |value| Box::<[u8]>::from(&value[..]).into())
+}
+
+/// Without a copy, for a record that shares its allocation with nothing else.
+pub(super) fn entry_body_in_place(key: Arc<str>, mut record: Bytes) -> Result<StoreEntry, MalformedRecord> {
+    entry_body_with(key, &mut record, |value| value)
+}
+
+fn entry_body_with(key: Arc<str>, input: &mut Bytes, keep: fn(Bytes) -> Bytes) -> Result<StoreEntry, MalformedRecord> {
     let create_revision = number(input)?;
     let revision = number(input)?;
     let expires_at = match number(input)? {
         0 => None,
         at => Some(at.wrapping_sub(1).cast_signed()),
     };
-    let value = Bytes::from(Box::<[u8]>::from(&bytes(input)?[..]));
+    let value = keep(bytes(input)?);
     Ok(StoreEntry::new(key, create_revision, revision, value, expires_at))
 }
 

@@ -5,6 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 /// Large segments keep large values out of sled's blob files.
 const SLED_SEGMENT_BYTES: usize = 8 << 20;
 /// Small, because the state is read once at startup and only written afterwards.
@@ -25,11 +27,11 @@ pub enum DatabaseTable {
 pub trait StateDatabase: Send {
     /// Applies the changes atomically.
     fn write(&self, table: DatabaseTable, changes: Vec<RecordChange>) -> Result<(), String>;
-    /// Visits all records in key order, stopping at the first error from `each`.
+    /// Visits all records in key order, stopping at the first error from `each`. Each value has its own allocation.
     fn read(
         &self,
         table: DatabaseTable,
-        each: &mut dyn FnMut(&[u8], &[u8]) -> Result<(), String>,
+        each: &mut dyn FnMut(&[u8], Bytes) -> Result<(), String>,
     ) -> Result<(), String>;
     fn clear(&self, table: DatabaseTable) -> Result<(), String>;
     /// Makes all writes durable and closes the database.
@@ -92,11 +94,11 @@ impl StateDatabase for SledDatabase {
     fn read(
         &self,
         table: DatabaseTable,
-        each: &mut dyn FnMut(&[u8], &[u8]) -> Result<(), String>,
+        each: &mut dyn FnMut(&[u8], Bytes) -> Result<(), String>,
     ) -> Result<(), String> {
         for record in self.tree(table).iter() {
             let (key, value) = record.map_err(error_to_string)?;
-            each(&key, &value)?;
+            each(&key, Bytes::from_owner(value))?;
         }
         Ok(())
     }

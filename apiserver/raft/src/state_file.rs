@@ -259,7 +259,7 @@ impl StateFile {
         let (mut entries, mut head, mut tally) = (Vec::new(), None, RecordDigest::default());
         open.read(DatabaseTable::Objects, &mut |key, value| {
             if key == HEAD_KEY {
-                head = Some(decode_head(Bytes::copy_from_slice(value)).map_err(|_| "the head is malformed")?);
+                head = Some(decode_head(value).map_err(|_| "the head is malformed")?);
                 return Ok(());
             }
             let (value, sealed) = decrypt_record(key, value, &*vault)?;
@@ -268,7 +268,8 @@ impl StateFile {
             if !sealed && vault.protects(key) {
                 vault.mark_stale();
             }
-            let entry = codec::entry_body(key.into(), &mut value.clone());
+            // sled frees its values only when it closes. Copies would lie between them, and keep their pages resident.
+            let entry = codec::entry_body_in_place(key.into(), value);
             entries.push(Arc::new(entry.map_err(|_| "an entry is malformed")?));
             Ok(())
         })?;
@@ -324,10 +325,10 @@ fn encrypt_record(object: &str, key: &[u8], record: Vec<u8>, vault: &dyn Vault) 
 }
 
 /// The plaintext record, and whether it was encrypted.
-fn decrypt_record(key: &[u8], stored: &[u8], vault: &dyn Vault) -> SledResult<(Bytes, bool)> {
+fn decrypt_record(key: &[u8], stored: Bytes, vault: &dyn Vault) -> SledResult<(Bytes, bool)> {
     match stored.split_first() {
         Some((&ENCRYPTED_MARKER, sealed)) => Ok((vault.open(key, sealed)?.into(), true)),
-        _ => Ok((Bytes::copy_from_slice(stored), false)),
+        _ => Ok((stored, false)),
     }
 }
 

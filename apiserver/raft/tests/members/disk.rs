@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::database::{DatabaseTable, RecordChange, StateDatabase};
 use raft::disk::{Disk, DiskFile, OpenMode};
@@ -622,11 +623,13 @@ impl StateDatabase for SimDatabase {
     fn read(
         &self,
         table: DatabaseTable,
-        each: &mut dyn FnMut(&[u8], &[u8]) -> Result<(), String>,
+        each: &mut dyn FnMut(&[u8], Bytes) -> Result<(), String>,
     ) -> Result<(), String> {
         let tables = self.tables.lock();
         let records = tables.get(&table).into_iter().flatten();
-        records.into_iter().try_for_each(|(key, value)| each(key, value))
+        records
+            .into_iter()
+            .try_for_each(|(key, value)| each(key, Bytes::copy_from_slice(value)))
     }
 
     fn clear(&self, table: DatabaseTable) -> Result<(), String> {
