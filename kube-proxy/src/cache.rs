@@ -1,5 +1,6 @@
 //! The informer caches of kube-proxy, and lookups on them.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,11 +27,20 @@ const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// How long a rebooted node waits for an API server before it uses the snapshot.
 const SNAPSHOT_DELAY: Duration = Duration::from_secs(3);
 
+/// What has changed since the service rules were last planned.
+#[derive(Debug, Default)]
+pub struct ServiceChanges {
+    pub has_services: bool,
+    /// The Services whose EndpointSlices have changed.
+    pub endpoints_of: BTreeSet<ObjectKey>,
+}
+
 /// Notifies the sync loops of pending work.
 #[derive(Debug, Default)]
 pub struct SyncSignals {
     /// The service rules may have changed.
     pub rules: Notify,
+    pub changes: Mutex<ServiceChanges>,
     /// Nodes were added or removed, or changed their addresses or pod CIDRs.
     pub nodes: Notify,
     /// Trigger times of the endpoint changes that the next sync applies.
@@ -71,6 +81,7 @@ impl ProxyCaches {
             .index("namespace", |service| vec![service.namespace().to_string()])
             .index("ip", |service| cluster_ips(service).map(String::clone).collect())
             .on_event(move |_| {
+                woken.changes.lock().has_services = true;
                 counted.service_changes.inc();
                 counted.record_sync_queued();
                 woken.rules.notify_one();
@@ -91,6 +102,12 @@ impl ProxyCaches {
                     .collect()
             })
             .on_event(move |event| {
+                let versions = event.previous().into_iter().chain([event.object()]);
+                woken
+                    .changes
+                    .lock()
+                    .endpoints_of
+                    .extend(versions.filter_map(|slice| owning_service(slice)));
                 counted.endpoint_changes.inc();
                 counted.record_sync_queued();
                 // Changes from before this process started do not count towards its latency.

@@ -22,7 +22,7 @@ use crate::metrics::ProxyMetrics;
 use crate::network::NetlinkClient;
 use crate::rejections::RejectionReporter;
 use crate::rules::{
-    LocalNodeInfo, NftError, NftFamily, NoEndpointsAction, RuleApplier, ServiceRuleSet, TABLE, plan_rules,
+    IncrementalPlan, LocalNodeInfo, NftError, NftFamily, NoEndpointsAction, RuleApplier, ServiceRuleSet, TABLE,
 };
 use crate::tables::{LoadedTable, NftTableWatcher};
 
@@ -73,6 +73,13 @@ pub(crate) fn supported_families() -> Vec<NftFamily> {
         .collect()
 }
 
+fn proxied_services(config: &Config, caches: &ProxyCaches) -> Vec<Arc<api::core::v1::Service>> {
+    match config.network.service_proxy {
+        true => caches.all_services(),
+        false => Vec::new(),
+    }
+}
+
 pub(crate) struct ServiceRuleSyncer {
     config: Arc<Config>,
     caches: ProxyCaches,
@@ -81,6 +88,8 @@ pub(crate) struct ServiceRuleSyncer {
     metrics: ProxyMetrics,
     status: RuleSyncStatus,
     families: Vec<NftFamily>,
+    /// `None` if the next sync must plan all Services.
+    plan: Option<IncrementalPlan>,
     applier: RuleApplier,
     loaded: LoadedTable,
     reloaded: Instant,
@@ -115,6 +124,7 @@ impl ServiceRuleSyncer {
             metrics,
             status,
             families,
+            plan: None,
             applier,
             loaded,
             reloaded: Instant::now(),
@@ -174,6 +184,7 @@ impl ServiceRuleSyncer {
         let began = Instant::now();
         if began.duration_since(self.reloaded) >= RELOAD_PERIOD {
             self.applier.invalidate();
+            self.plan = None;
             self.reloaded = began;
         }
         let whole = !self.applier.is_current();
@@ -214,15 +225,8 @@ impl ServiceRuleSyncer {
         Ok(())
     }
 
-    fn services(&self) -> Vec<Arc<api::core::v1::Service>> {
-        match self.config.network.service_proxy {
-            true => self.caches.all_services(),
-            false => Vec::new(),
-        }
-    }
-
     async fn sync_health_checks(&mut self) {
-        let services = self.services();
+        let services = proxied_services(&self.config, &self.caches);
         let check = |service: &Arc<api::core::v1::Service>| {
             // Cheap test first: few Services have a health check port.
             service.spec.as_ref()?.health_check_node_port?;
@@ -233,12 +237,34 @@ impl ServiceRuleSyncer {
         self.health_checks.apply(wanted).await;
     }
 
-    async fn plan(&self) -> Result<ServiceRuleSet, RuleSyncError> {
+    async fn plan_services(&mut self, node: LocalNodeInfo) -> ServiceRuleSet {
+        // Both before the caches are read: later changes belong to the next sync.
+        let is_from_snapshot = self.caches.fallback().is_some();
+        let changes = std::mem::take(&mut *self.wakes.changes.lock());
+        let previous = self
+            .plan
+            .take()
+            .filter(|plan| !changes.has_services && plan.node == node);
+        let (config, caches) = (self.config.clone(), self.caches.clone());
+        let (rules, plan) = crate::plan_in_background(move || {
+            let slices = changes.endpoints_of.into_iter().map(|key| {
+                let slices = ServiceLookup::slices(&caches, &key.namespace, &key.name);
+                (key, slices)
+            });
+            let plan = previous.and_then(|plan| plan.update(slices).ok()).unwrap_or_else(|| {
+                IncrementalPlan::new(proxied_services(&config, &caches), &caches.all_slices(), node)
+            });
+            (plan.rules.clone(), plan)
+        })
+        .await;
+        self.plan = (!is_from_snapshot).then_some(plan);
+        rules
+    }
+
+    async fn plan(&mut self) -> Result<ServiceRuleSet, RuleSyncError> {
         let node = self.local_node().await?;
-        let (mut services, slices) = (self.services(), self.caches.all_slices());
-        services.sort_by(|a, b| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
         let pod_cidrs = node.pod_cidrs.clone();
-        let mut rules = crate::plan_in_background(move || plan_rules(&services, &slices, &node)).await;
+        let mut rules = self.plan_services(node).await;
         if !self.config.network.masquerade_pods {
             rules.local_pods.clear();
         }

@@ -2,7 +2,8 @@
 //!
 //! [`plan`] turns Services and EndpointSlices into a [`ServiceRuleSet`] (pure), [`render`] turns the difference between
 //! two rule sets into one nft transaction (pure), and [`RuleApplier`] feeds it to `nft`. The kernel's tables are never
-//! read back: the applied state is kept in memory, and after an error everything is reloaded.
+//! read back: the applied state is kept in memory, and after an error everything is reloaded. When only endpoints
+//! change, [`incremental`] plans just their Services again.
 //!
 //! The layout uses only maps, because one chain per Service costs the kernel seconds per 10,000 Services. A frontend
 //! (address, protocol, port) maps to a verdict that jumps to a chain shared by all Services with the same number of
@@ -10,10 +11,12 @@
 
 mod apply;
 mod endpoints;
+mod incremental;
 mod plan;
 mod render;
 
 pub use apply::{NftError, RuleApplier, run_nft};
+pub(crate) use incremental::IncrementalPlan;
 pub use plan::plan_rules;
 pub use render::{NftFamily, TABLE, reload, update};
 

@@ -1,5 +1,6 @@
 //! Computes a node's rule set from Services and EndpointSlices.
 
+use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 
 use api::Object as _;
@@ -22,6 +23,26 @@ pub fn plan_rules<S: AsRef<Service>, E: AsRef<EndpointSlice>>(
     slices: &[E],
     node: &LocalNodeInfo,
 ) -> ServiceRuleSet {
+    plan_with_summaries(services, slices, node).0
+}
+
+/// What a Service needs of the parts of a rule set that it shares with others.
+#[derive(Debug, Default)]
+pub(super) struct ServiceSummary {
+    /// Toward its namespace's limit.
+    pub cost: usize,
+    /// Whether one of its frontends was already in use.
+    pub has_conflict: bool,
+    pub hairpin: Vec<IpAddr>,
+    pub avoided: Vec<SocketAddr>,
+}
+
+/// Also returns a summary of each Service that is proxied and not rejected, in the order of `services`.
+pub(super) fn plan_with_summaries<'a, S: AsRef<Service>, E: AsRef<EndpointSlice>>(
+    services: &'a [S],
+    slices: &'a [E],
+    node: &'a LocalNodeInfo,
+) -> (ServiceRuleSet, Vec<(&'a Service, ServiceSummary)>) {
     let admission = services::admit(services, slices);
     let mut rules = ServiceRuleSet {
         pod_network: node.cluster_cidrs.iter().map(|c| (c.trunc(), ())).collect(),
@@ -30,18 +51,31 @@ pub fn plan_rules<S: AsRef<Service>, E: AsRef<EndpointSlice>>(
         rejected: admission.rejected,
         ..ServiceRuleSet::default()
     };
+    let mut summaries = Vec::with_capacity(admission.proxied.len());
     for mut proxied in admission.proxied {
         proxied.cluster_ips.retain(|ip| !node.own_vips.contains(ip));
         // Also for a rejected Service, whose clients are then refused at once.
         rules.cluster_ips.extend(proxied.cluster_ips.iter().map(|ip| (*ip, ())));
-        let key = proxied.service.key();
-        if !rules.rejected.contains_key(&key)
-            && let Err(rejection) = contain_panic(|| ServicePlan::new(proxied, node).add(&mut rules))
-        {
-            rules.rejected.insert(key, rejection);
+        let (service, key) = (proxied.service, proxied.service.key());
+        if rules.rejected.contains_key(&key) {
+            continue;
+        }
+        match contain_panic(|| ServicePlan::new(proxied, node).add(&mut rules)) {
+            Ok(summary) => {
+                rules.add_shared(&summary);
+                summaries.push((service, summary));
+            }
+            Err(rejection) => _ = rules.rejected.insert(key, rejection),
         }
     }
-    rules
+    (rules, summaries)
+}
+
+impl ServiceRuleSet {
+    pub(super) fn add_shared(&mut self, summary: &ServiceSummary) {
+        self.hairpin.extend(summary.hairpin.iter().map(|ip| (*ip, ())));
+        self.avoided.extend(&summary.avoided);
+    }
 }
 
 /// A Service that this proxy handles.
@@ -51,6 +85,7 @@ struct ServicePlan<'a> {
     policies: TrafficPolicies,
     affinity: Option<u32>,
     slices: SliceIndex<'a>,
+    has_conflict: Cell<bool>,
 }
 
 /// How a frontend is reached, which decides policy and masquerading.
@@ -78,10 +113,15 @@ impl<'a> ServicePlan<'a> {
             proxied,
             node,
             affinity,
+            has_conflict: Cell::new(false),
         }
     }
 
-    fn add(&self, rules: &mut ServiceRuleSet) {
+    fn add(&self, rules: &mut ServiceRuleSet) -> ServiceSummary {
+        let mut summary = ServiceSummary {
+            cost: self.proxied.cost,
+            ..ServiceSummary::default()
+        };
         let cluster_ips = &self.proxied.cluster_ips;
         for port in self.proxied.spec.ports.iter().flatten() {
             let (Some(protocol), Some(number)) =
@@ -95,8 +135,8 @@ impl<'a> ServicePlan<'a> {
                     continue;
                 }
                 let selection = select(self.slices.get(port, protocol, ipv6), ipv6, self.policies, self.node);
-                rules.hairpin.extend(selection.on_node.iter().map(|ip| (*ip, ())));
-                rules.avoided.extend(&selection.avoided);
+                summary.hairpin.extend(&selection.on_node);
+                summary.avoided.extend(&selection.avoided);
                 let frontend = |ip: &IpAddr| ServiceFrontend {
                     ip: *ip,
                     protocol,
@@ -116,6 +156,8 @@ impl<'a> ServicePlan<'a> {
                 self.add_node_port(port, protocol, ipv6, &selection, rules);
             }
         }
+        summary.has_conflict = self.has_conflict.get();
+        summary
     }
 
     fn add_node_port(
@@ -152,6 +194,7 @@ impl<'a> ServicePlan<'a> {
         rules: &mut ServiceRuleSet,
     ) -> bool {
         if rules.services.contains_key(&frontend) || rules.refused.contains_key(&frontend) {
+            self.has_conflict.set(true);
             return false;
         }
         if frontend.protocol == PortProtocol::Udp {

@@ -468,12 +468,8 @@ impl ElementDiff {
     ) {
         let family = self.family;
         let own = |key: &&K| key.family() == family && own(key);
-        let gone = old
-            .iter()
-            .filter(|(key, value)| own(key) && new.get(*key) != Some(*value));
-        let come = new
-            .iter()
-            .filter(|(key, value)| own(key) && old.get(*key) != Some(*value));
+        let gone = absent_from(old.iter().filter(|(key, _)| own(key)), new);
+        let come = absent_from(new.iter().filter(|(key, _)| own(key)), old);
         statements(&mut self.deleted, "delete", family, set, gone.map(|(key, _)| text(key)));
         statements(
             &mut self.added,
@@ -483,6 +479,18 @@ impl ElementDiff {
             come.map(|(key, value)| text(key) + &value.text()),
         );
     }
+}
+
+/// Those of the sorted `entries` that `other` does not have with the same value, in one pass over both.
+fn absent_from<'a, K: Ord, V: PartialEq>(
+    entries: impl Iterator<Item = (&'a K, &'a V)>,
+    other: &'a BTreeMap<K, V>,
+) -> impl Iterator<Item = (&'a K, &'a V)> {
+    let mut others = other.iter().peekable();
+    entries.filter(move |entry| {
+        while others.next_if(|(key, _)| *key < entry.0).is_some() {}
+        others.peek() != Some(entry)
+    })
 }
 
 fn statements(text: &mut String, verb: &str, family: NftFamily, set: &str, elements: impl Iterator<Item = String>) {

@@ -23,7 +23,7 @@ const SERVICE_PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 /// In map elements.
-const LIMITS: Limits = Limits {
+pub const LIMITS: Limits = Limits {
     object: 100_000,
     namespace: 300_000,
 };
@@ -46,6 +46,8 @@ pub struct ProxiedService<'a> {
     pub load_balancer_ips: Vec<IpAddr>,
     /// For IPv4 and IPv6. `None` admits every source.
     pub source_ranges: [Option<Vec<IpNet>>; 2],
+    /// What it counts toward [`LIMITS`].
+    pub cost: usize,
 }
 
 /// Applies the limits to the Services of one or more whole namespaces.
@@ -70,10 +72,11 @@ pub fn admit<'a>(services: &'a [impl AsRef<Service>], slices: &'a [impl AsRef<En
         let slices = by_service.get(&(service.namespace(), service.name()));
         let budget = budgets.for_object(service.namespace());
         let result = budget.run(|| {
-            let Some(proxied) = ProxiedService::new(service, slices.cloned().unwrap_or_default()) else {
+            let Some(mut proxied) = ProxiedService::new(service, slices.cloned().unwrap_or_default()) else {
                 return Ok(());
             };
-            let cost = proxied.cost();
+            let cost = proxied.count_elements();
+            proxied.cost = cost;
             by_address.insert(std::ptr::from_ref(service), proxied);
             budget.charge(cost)
         });
@@ -127,11 +130,12 @@ impl<'a> ProxiedService<'a> {
             external_ips: parse_ips(spec.external_ips.iter().flatten()),
             load_balancer_ips: load_balancer_ips(service, spec),
             source_ranges: [false, true].map(|ipv6| source_ranges(service, spec, ipv6)),
+            cost: 0,
         })
     }
 
     /// About the number of its nftables elements, on a node with one address per family.
-    fn cost(&self) -> usize {
+    fn count_elements(&self) -> usize {
         let mut endpoints_by_port: HashMap<_, usize> = HashMap::new();
         for slice in &self.slices {
             for port in slice.ports.iter().flatten() {
@@ -236,7 +240,7 @@ mod tests {
             ),
         ] {
             let services = [service("a", "web", spec.clone())];
-            assert_eq!(admit(&services, &slices).proxied[0].cost(), expected, "{spec}");
+            assert_eq!(admit(&services, &slices).proxied[0].cost, expected, "{spec}");
         }
     }
 
