@@ -7,7 +7,7 @@ use kube_apiserver::config::{Config, Options};
 /// Objects are many small allocations, made on one thread and freed on another. With glibc's allocator they took a
 /// third of a write's CPU time.
 #[global_allocator]
-static ALLOCATOR: allocator::MiAllocator = allocator::MiAllocator;
+static ALLOCATOR: allocator::LazyZeroAllocator = allocator::LazyZeroAllocator;
 
 fn main() -> ExitCode {
     let options: Options = daemon::cli::parse();

@@ -1,13 +1,12 @@
 //! mimalloc, for the daemons that make many small allocations.
 
-mod thread_cache;
 mod zero;
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::time::Duration;
 
 use libmimalloc_sys as mi;
-use thread_cache::{MAX_BLOCK_BYTES, padded};
+pub use zero::LazyZeroAllocator;
 
 /// mimalloc, with aligned allocation only where word alignment is not enough. The `mimalloc` crate always requests
 /// alignment, which pads every size that is not a power of two, moving many blocks into the next size class and onto
@@ -33,7 +32,6 @@ pub fn purge_periodically() -> std::io::Result<()> {
         drop(std::hint::black_box(Box::new(0u8)));
         loop {
             std::thread::sleep(PURGE_INTERVAL);
-            thread_cache::expire_all();
             mi_collect(true);
         }
     };
@@ -46,26 +44,15 @@ fn fits_word_alignment(layout: Layout) -> bool {
     layout.align() <= size_of::<usize>()
 }
 
-#[inline]
-fn is_cacheable(layout: Layout) -> bool {
-    layout.size() <= MAX_BLOCK_BYTES && fits_word_alignment(layout)
-}
-
 // SAFETY: these functions return null or a unique block with the requested size and alignment, and `mi_free` and the
 // `realloc`s accept a block from any of them.
 unsafe impl GlobalAlloc for MiAllocator {
-    // Inlined into every caller, the cache would add megabytes of code.
-    #[inline(never)]
+    #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if is_cacheable(layout)
-            && let Some(block) = thread_cache::take(layout.size())
-        {
-            return block;
-        }
         // SAFETY: a layout's alignment is a power of two.
         unsafe {
             match fits_word_alignment(layout) {
-                true => mi::mi_malloc(padded(layout.size())).cast(),
+                true => mi::mi_malloc(layout.size()).cast(),
                 false => mi::mi_malloc_aligned(layout.size(), layout.align()).cast(),
             }
         }
@@ -73,56 +60,30 @@ unsafe impl GlobalAlloc for MiAllocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if zero::SIZES.contains(&layout.size()) {
-            // SAFETY: the size is not zero, and mimalloc's memory is private and anonymous.
-            unsafe {
-                let block = self.alloc(layout);
-                if !block.is_null() {
-                    zero::fill_lazily(block, layout.size());
-                }
-                return block;
-            }
-        }
         // SAFETY: a layout's alignment is a power of two.
         unsafe {
             match fits_word_alignment(layout) {
-                true => mi::mi_zalloc(padded(layout.size())).cast(),
+                true => mi::mi_zalloc(layout.size()).cast(),
                 false => mi::mi_zalloc_aligned(layout.size(), layout.align()).cast(),
             }
         }
     }
 
-    #[inline(never)]
+    #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        if is_cacheable(layout) {
-            // SAFETY: the caller guarantees a valid size, and the copy stays within two distinct blocks.
-            unsafe {
-                let new = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
-                if !new.is_null() {
-                    new.copy_from_nonoverlapping(block, size.min(layout.size()));
-                    self.dealloc(block, layout);
-                }
-                return new;
-            }
-        }
         // SAFETY: the caller got the block from this allocator, with this layout.
         unsafe {
             match fits_word_alignment(layout) {
-                true => mi::mi_realloc(block.cast(), padded(size)).cast(),
+                true => mi::mi_realloc(block.cast(), size).cast(),
                 false => mi::mi_realloc_aligned(block.cast(), size, layout.align()).cast(),
             }
         }
     }
 
-    #[inline(never)]
-    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
         // SAFETY: the caller got the block from this allocator and no longer uses it.
-        unsafe {
-            match is_cacheable(layout) {
-                true => thread_cache::free(block, layout.size()),
-                false => mi::mi_free(block.cast()),
-            }
-        }
+        unsafe { mi::mi_free(block.cast()) }
     }
 }
 

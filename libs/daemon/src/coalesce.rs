@@ -17,7 +17,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Writes block on the socket once this many bytes are buffered.
 const MAX_BUFFERED_BYTES: usize = 64 << 10;
 /// Unused bytes at the start of the buffer. rustls copies data to 5 bytes after the start of its own buffer, and AMD
-/// processors copy slowly when the destination's offset in its page is just above the source's.
+/// processors copy slowly when the destination's offset in its page is just above the source's. There, it saves
+/// a third of the CPU time of a large list.
 const PADDING: usize = 128;
 
 thread_local! {
