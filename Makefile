@@ -156,6 +156,6 @@ fix:
 bench: export KEELSON_BENCH_RIVALS ?= $(TOOLS_DIR)/nginx-mainline/env
 bench: python
 	deploy/install-packages run
-	@$(RUNNER) install kubernetes-optimized kwok nginx-mainline $(if $(filter failover,$(ONLY)),kubernetes)
+	@$(RUNNER) install coredns-optimized kubernetes-optimized kwok nginx-mainline
 	cargo build --profile dist --locked --workspace
 	$(TARGET)/dist/bench $(ONLY)

@@ -165,6 +165,13 @@ TOOLS: dict[str, Tool] = {
         needs_micromamba=True,
     ),
     "coredns": conda("coredns=1.8.4"),
+    # The version that kubeadm deploys, with inlining.
+    "coredns-optimized": Tool(
+        'CGO_ENABLED=0 go build -C "$REPOSITORY/integration-tests/kubeadm" -buildvcs=false -trimpath '
+        '-gcflags=all=-dwarf=false -o "$PWD/" -tags=coredns ./coredns',
+        sources="integration-tests/kubeadm/go.*",
+        needs_go=True,
+    ),
     # Without containerd, which the tests install from the air-gap bundle.
     "debian-13-host": root_file_system("systemd,systemd-sysv,dbus,iproute2,curl,gpgv,crun,rpm,dnf", "trixie"),
     "debian-arm64-vm": emulated_worker("arm64"),
@@ -267,7 +274,7 @@ TOOLS: dict[str, Tool] = {
     ),
     # With inlining, as upstream releases them, because the benchmarks compare CPU time.
     "kubernetes-optimized": kubernetes_programs(
-        *(f"k8s.io/kubernetes/cmd/kube-{name}" for name in ("apiserver", "controller-manager", "scheduler")),
+        *(f"k8s.io/kubernetes/cmd/{name}" for name in UPSTREAM_COMMANDS if name != "kubectl"),
         then='go build "${flags[@]}" -o "$PWD/bin/etcd" go.etcd.io/etcd/server/v3',
         compiler_flags="all=-dwarf=false",
     ),

@@ -4,11 +4,13 @@
 //! the other daemons themselves, see [`Upstream::program`].
 
 mod api_server;
+mod kubelet;
 mod rest;
 
 use std::path::{Path, PathBuf};
 
 pub use api_server::{ApiServer, TestPki, api_server_flags, etcd_flags};
+pub use kubelet::UpstreamKubelet;
 pub use rest::{RestClient, RestRequest, RestResponse};
 
 /// The upstream version that the differential tests compare with.

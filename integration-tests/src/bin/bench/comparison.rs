@@ -1,17 +1,38 @@
 //! Keelson and upstream in turns, reported as ratios with their range.
 
-use anyhow::Result;
+use std::num::NonZeroUsize;
 
-use crate::operations::{self, Cost};
+use anyhow::{Context, Result};
+
+use crate::operations;
 use crate::report::{self, number};
 use crate::server::Implementation;
 
-const ROUNDS: usize = 3;
+const DEFAULT_ROUNDS: usize = 3;
+
+/// Less is better.
+pub struct Cost {
+    pub name: String,
+    pub unit: &'static str,
+    pub value: f64,
+}
+
+impl Cost {
+    /// Also shows it, as progress.
+    pub fn record(name: &str, unit: &'static str, value: f64) -> Self {
+        eprintln!("  {name}: {value:.1} {unit}");
+        Self {
+            name: name.to_owned(),
+            unit,
+            value,
+        }
+    }
+}
 
 /// The lowest, median and highest value of all rounds.
 pub type Spread = [f64; 3];
 
-fn spread(values: impl Iterator<Item = f64>) -> Spread {
+pub fn spread(values: impl Iterator<Item = f64>) -> Spread {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
     [0, values.len() / 2, values.len() - 1].map(|index| values[index])
@@ -23,11 +44,29 @@ pub async fn keelson_only() -> Result<()> {
 }
 
 pub async fn run() -> Result<()> {
+    let ratios = compare(&upstream_name(), operations::measure).await?;
+    let ratios = Vec::from_iter(ratios.iter().map(|(name, ratio)| (name.as_str(), *ratio)));
+    let path = std::env::current_exe()?.with_file_name("comparison.svg");
+    std::fs::write(&path, crate::chart::render(&ratios))?;
+    report::remark(&format!("\nThe chart is {}", path.display()));
+    Ok(())
+}
+
+pub fn upstream_name() -> String {
+    format!("Kubernetes {}", integration_tests::upstream::VERSION)
+}
+
+/// Prints a Markdown table, and returns each line's ratio. KEELSON_BENCH_ROUNDS changes the number of rounds.
+pub async fn compare(
+    peer: &str,
+    measure: impl AsyncFn(Implementation) -> Result<Vec<Cost>>,
+) -> Result<Vec<(String, Spread)>> {
+    let total = round_count()?;
     let mut rounds: Vec<[Vec<Cost>; 2]> = Vec::new();
-    for round in 1..=ROUNDS {
+    for round in 1..=total {
         let measure = async |implementation| {
-            eprintln!("round {round} of {ROUNDS}: {implementation:?}");
-            operations::measure(implementation).await
+            eprintln!("round {round} of {total}: {implementation:?}");
+            measure(implementation).await
         };
         rounds.push([
             measure(Implementation::Keelson).await?,
@@ -35,8 +74,7 @@ pub async fn run() -> Result<()> {
         ]);
     }
     report::remark(&format!(
-        "| Cost | Keelson | Kubernetes {} | Ratio | Range |\n|---|---|---|---|---|",
-        integration_tests::upstream::VERSION
+        "| Cost | Keelson | {peer} | Ratio | Range |\n|---|---|---|---|---|"
     ));
     let mut ratios = Vec::new();
     for (line, Cost { name, unit, .. }) in rounds[0][0].iter().enumerate() {
@@ -49,12 +87,19 @@ pub async fn run() -> Result<()> {
         report::remark(&format!(
             "| {name} | {ours} {unit} | {theirs} {unit} | {median:.1} | {low:.1} to {high:.1} |"
         ));
-        ratios.push((name.as_str(), ratio));
+        ratios.push((name.clone(), ratio));
     }
-    let path = std::env::current_exe()?.with_file_name("comparison.svg");
-    std::fs::write(&path, crate::chart::render(&ratios))?;
-    report::remark(&format!("\nThe chart is {}", path.display()));
-    Ok(())
+    Ok(ratios)
+}
+
+pub fn round_count() -> Result<usize> {
+    let Ok(text) = std::env::var("KEELSON_BENCH_ROUNDS") else {
+        return Ok(DEFAULT_ROUNDS);
+    };
+    let count: NonZeroUsize = text
+        .parse()
+        .context("KEELSON_BENCH_ROUNDS must be a number above zero")?;
+    Ok(count.get())
 }
 
 #[cfg(test)]

@@ -7,10 +7,9 @@ use http::Method;
 use integration_tests::{Cluster, is_built};
 use tokio::runtime::Runtime;
 
-use crate::connection::{ApiConnection, ClientCredentials};
 use crate::load::BenchRequest;
 use crate::report::{self, BenchmarkResult, Measurement};
-use crate::{FILL_TIME_LIMIT, POD_COUNT, process, requests};
+use crate::{FILL_TIME_LIMIT, POD_COUNT, node, process, requests};
 
 const DAEMONS: [&str; 6] = [
     "kube-apiserver",
@@ -79,19 +78,7 @@ fn memory(cluster: &Cluster, state: &str, method: &str) -> Result<()> {
 }
 
 async fn fill(cluster: &Cluster) -> Result<()> {
-    let pki = cluster.dir().join("pki");
-    let config: serde_json::Value = serde_json::from_slice(&std::fs::read(pki.join("admin.kubeconfig"))?)?;
-    let server = config["clusters"][0]["cluster"]["server"].as_str().unwrap_or_default();
-    let address = server
-        .trim_start_matches("https://")
-        .parse()
-        .with_context(|| format!("the server {server:?}"))?;
-    let credentials = ClientCredentials::load(
-        &pki.join("ca.crt"),
-        &pki.join("emergency.crt"),
-        &pki.join("emergency.key"),
-    )?;
-    let connection = ApiConnection::open(address, &credentials).await?;
+    let connection = node::connect(cluster).await?;
     let create = async |worker: usize| -> Result<()> {
         for number in (worker..POD_COUNT).step_by(32) {
             let body = requests::pod(&format!("bench-{number}"), true);

@@ -1,18 +1,16 @@
 //! What clients of a three-replica Service see when a node loses its network link.
 
-use std::fs::File;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::process::Child;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use integration_tests::upstream::Upstream;
 use integration_tests::{Cluster, eventually, poll, within};
 
+use crate::replacements::{Replacements, node_address, upstream_line};
 use crate::report::{self, BenchmarkResult, Measurement};
 use crate::server::Implementation;
+use crate::service_client;
 
 const CONFIG: &str = "apiVersion: config.keelson.dev/v1
 kind: ClusterConfiguration
@@ -85,35 +83,10 @@ pub fn measure() -> Result<()> {
     Ok(())
 }
 
-/// Daemons that replace those of `keelson local up`. Removing the cluster kills them.
-struct Replacements(Vec<Child>);
-
-impl Drop for Replacements {
-    fn drop(&mut self) {
-        for child in &mut self.0 {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-impl Replacements {
-    fn start(&mut self, cluster: &Cluster, node: &str, daemon: &str, line: &[String]) -> Result<()> {
-        let log = File::create(cluster.dir().join(format!("nodes/{node}/log/{daemon}-replacement.log")))?;
-        self.0.push(cluster.command_on(node).args(line).stderr(log).spawn()?);
-        Ok(())
-    }
-}
-
-fn address(cluster: &Cluster, node: &str) -> String {
-    let template = "jsonpath={.status.addresses[0].address}";
-    cluster.kubectl().run(&format!("get node {node} -o {template}"))
-}
-
 fn raft_leader(cluster: &Cluster) -> &'static str {
     poll("a Raft leader", || {
         let leads = |node: &&str| {
-            let server = address(cluster, node);
+            let server = node_address(cluster, node);
             let metrics = cluster
                 .kubectl()
                 .run(&format!("--server=https://{server}:6443 get --raw /metrics"));
@@ -121,25 +94,6 @@ fn raft_leader(cluster: &Cluster) -> &'static str {
         };
         CONTROL_PLANES.into_iter().find(leads).ok_or_else(String::new)
     })
-}
-
-/// Upstream's daemon with its default timers, on the API server of its own node as with kubeadm.
-fn upstream_line(cluster: &Cluster, node: &str, daemon: &str) -> Vec<String> {
-    let kubeconfig = cluster.dir().join("pki/emergency.kubeconfig");
-    let mut line = vec![
-        Upstream::find().program(daemon).display().to_string(),
-        format!("--kubeconfig={}", kubeconfig.display()),
-        format!("--master=https://{}:6443", address(cluster, node)),
-    ];
-    if daemon == "kube-proxy" {
-        let flags = [
-            "--proxy-mode=nftables",
-            "--cluster-cidr=10.244.0.0/16",
-            "--conntrack-max-per-core=0",
-        ];
-        line.extend(flags.map(String::from));
-    }
-    line
 }
 
 /// Restarts the elected daemons so that those of `leader` win.
@@ -166,13 +120,8 @@ fn elect(cluster: &Cluster, implementation: Implementation, leader: &str, starte
     Ok(())
 }
 
-fn request() -> std::io::Result<bool> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::from(SERVICE), REQUEST_TIMEOUT)?;
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    Ok(response.contains("Hello"))
+fn request() -> bool {
+    service_client::says_hello(SocketAddr::from(SERVICE), REQUEST_TIMEOUT)
 }
 
 /// Sends requests until `stop`, and returns when the last failed one was sent.
@@ -182,7 +131,7 @@ fn last_failure(stop: &AtomicBool) -> Option<Instant> {
         while !stop.load(Ordering::Relaxed) {
             scope.spawn(|| {
                 let sent = Some(Instant::now());
-                if !request().unwrap_or(false)
+                if !request()
                     && let Ok(mut last) = last.lock()
                 {
                     *last = sent.max(*last);
@@ -203,19 +152,10 @@ fn fail_node(implementation: Implementation, victim: Victim) -> Result<Outage> {
         .into_iter()
         .find(|node| *node != leader)
         .context("no follower")?;
-    let mut replacements = Replacements(Vec::new());
+    let mut replacements = Replacements::default();
     elect(&cluster, implementation, leader, &mut replacements)?;
     if implementation == Implementation::Upstream {
-        cluster.kill(spare, "kube-proxy");
-        cluster
-            .on_node(spare, &["nft", "flush", "ruleset"])
-            .context("cannot remove the rules")?;
-        replacements.start(
-            &cluster,
-            spare,
-            "kube-proxy",
-            &upstream_line(&cluster, spare, "kube-proxy"),
-        )?;
+        replacements.replace_proxy(&cluster, spare)?;
     }
     kubectl.run(&format!("cordon {spare}"));
     kubectl.run_with("create -f -", WORKLOAD);
@@ -226,7 +166,7 @@ fn fail_node(implementation: Implementation, victim: Victim) -> Result<Outage> {
     within(client, || {
         std::fs::write("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_syn_sent", "3")
     })?;
-    eventually("the Service", || within(client, || request().unwrap_or(false)));
+    eventually("the Service", || within(client, request));
     std::thread::sleep(SETTLE_TIME);
     ensure!(
         raft_leader(&cluster) == leader,
@@ -235,7 +175,7 @@ fn fail_node(implementation: Implementation, victim: Victim) -> Result<Outage> {
 
     let wait_for_replacement = format!(
         "--server=https://{}:6443 wait pod --field-selector=spec.nodeName={spare} --for=condition=Ready --timeout=5s",
-        address(&cluster, spare)
+        node_address(&cluster, spare)
     );
     let failed = if victim == Victim::Leader { leader } else { WORKER };
     cluster

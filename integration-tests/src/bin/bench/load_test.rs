@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use http::Method;
 use http_body_util::BodyExt;
+use nix::sys::signal::Signal;
 use serde_json::json;
 
 use crate::connection::ApiConnection;
@@ -67,7 +68,7 @@ pub async fn run(implementation: Implementation) -> Result<()> {
     )
     .await?;
     let signaled = Instant::now();
-    let startup = fixture.server.restart(&credentials).await?;
+    let startup = fixture.server.restart(Signal::SIGTERM, &credentials).await?;
     until("all nodes watch again", async || Ok(watches.are_all_open())).await?;
     report::print(&BenchmarkResult {
         name: "restart of the API server",

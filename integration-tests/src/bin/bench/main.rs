@@ -4,11 +4,15 @@
 //! with every write fsynced. CPU is the kernel's accounting for the server process (`/proc/<pid>/stat`); on a shared
 //! host it is meaningful while wall times are not. Benchmark names on the command line select a subset.
 
+mod bare_runtime;
+mod baseline;
 mod chart;
 mod comparison;
 mod connection;
 mod control;
 mod daemons;
+mod dns;
+mod endpoint_change;
 mod extensions;
 mod failover;
 mod gateway;
@@ -18,16 +22,22 @@ mod isolated;
 mod kubelets;
 mod load;
 mod load_test;
+mod members;
+mod node;
+mod node_cost;
 mod node_watches;
 mod operations;
 mod pki;
-mod pods;
+mod pod_startup;
 mod process;
+mod replacements;
 mod report;
 mod requests;
+mod restart;
 mod scale;
 mod scheduling;
 mod server;
+mod service_client;
 mod volume_backup;
 mod volume_move;
 mod watchers;
@@ -52,7 +62,7 @@ const FILL_TIME_LIMIT: Duration = Duration::from_secs(300);
 const POD_COUNT: usize = 10_000;
 
 /// Benchmarks that run only when they are named.
-const ON_REQUEST: [&str; 3] = ["apiserver", "load", "load-upstream"];
+const ON_REQUEST: [&str; 4] = ["apiserver", "baseline", "load", "load-upstream"];
 
 fn main() -> ExitCode {
     let chosen: Vec<String> = std::env::args().skip(1).collect();
@@ -65,15 +75,21 @@ fn main() -> ExitCode {
             return match figure {
                 "large-cluster" => runtime.block_on(scale::cluster()),
                 "apiserver" => runtime.block_on(comparison::keelson_only()),
+                "baseline" => runtime.block_on(baseline::run()),
                 "comparison" => runtime.block_on(comparison::run()),
+                "three-members" => runtime.block_on(members::run()),
+                "restart" => runtime.block_on(restart::run()),
                 "load" => runtime.block_on(load_test::run(Implementation::Keelson)),
                 "load-upstream" => runtime.block_on(load_test::run(Implementation::Upstream)),
                 _ => gateway::measure(&runtime, figure),
             };
         }
         report::heading();
-        if wants("comparison") {
-            isolated::measure("comparison")?;
+        for name in ["comparison", "three-members", "restart"]
+            .into_iter()
+            .filter(|name| wants(name))
+        {
+            isolated::measure(name)?;
         }
         for name in chosen.iter().filter(|name| ON_REQUEST.contains(&name.as_str())) {
             isolated::measure(name)?;
@@ -97,7 +113,16 @@ fn main() -> ExitCode {
             daemons::measure(&runtime)?;
         }
         if wants("pods") {
-            pods::measure(&runtime)?;
+            runtime.block_on(pod_startup::run())?;
+        }
+        if wants("node-cost") {
+            runtime.block_on(node_cost::run())?;
+        }
+        if wants("dns") {
+            runtime.block_on(dns::run())?;
+        }
+        if wants("endpoint-change") {
+            runtime.block_on(endpoint_change::run())?;
         }
         // Only on request, because upstream takes six minutes for each failure.
         if chosen.iter().any(|name| name == "failover") {

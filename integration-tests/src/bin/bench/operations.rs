@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use http::Method;
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
+use crate::comparison::Cost;
 use crate::load::{APPLY, BenchRequest, JSON, LoadPlan, MERGE, PROTOBUF, STRATEGIC, drive};
 use crate::server::{Implementation, ServerFixture};
 use crate::workloads::{self, Controllers};
@@ -21,13 +23,6 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Idle time before memory is read, in which both implementations release some.
 const RELEASE_TIME: Duration = Duration::from_secs(25);
 
-/// Less is better.
-pub struct Cost {
-    pub name: String,
-    pub unit: &'static str,
-    pub value: f64,
-}
-
 struct Run {
     fixture: ServerFixture,
     costs: Vec<Cost>,
@@ -42,7 +37,11 @@ pub async fn measure(implementation: Implementation) -> Result<Vec<Cost>> {
     tokio::time::sleep(SETTLE_TIME / 2).await;
     run.pods().await?;
     run.small_objects().await?;
-    let startup = run.fixture.server.restart(&run.fixture.certificates.admin()?).await?;
+    let startup = run
+        .fixture
+        .server
+        .restart(Signal::SIGTERM, &run.fixture.certificates.admin()?)
+        .await?;
     run.record(
         "Start the API server with these objects, elapsed",
         "ms",
@@ -55,12 +54,7 @@ pub async fn measure(implementation: Implementation) -> Result<Vec<Cost>> {
 
 impl Run {
     fn record(&mut self, name: &str, unit: &'static str, value: f64) {
-        eprintln!("  {name}: {value:.1} {unit}");
-        self.costs.push(Cost {
-            name: name.to_owned(),
-            unit,
-            value,
-        });
+        self.costs.push(Cost::record(name, unit, value));
     }
 
     /// Server CPU per request in seconds.

@@ -14,16 +14,24 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::connection::ClientCredentials;
 
-/// The node name in the certificates.
-const NODE: &str = "bench";
-
-/// The certificates of a control plane on loopback, from `keelson pki init`.
-pub struct BenchPki(PathBuf);
+/// The certificates of one control-plane node on loopback, from `keelson pki init`.
+pub struct BenchPki {
+    directory: PathBuf,
+    node: String,
+}
 
 impl BenchPki {
     pub fn make(directory: &Path) -> Result<Self> {
+        let [only] = Self::for_nodes(directory, ["bench"])?;
+        Ok(only)
+    }
+
+    /// Nodes that share a CA.
+    pub fn for_nodes<const N: usize>(directory: &Path, nodes: [&str; N]) -> Result<[Self; N]> {
         let output = Command::new(program("keelson"))
-            .args(["pki", "init", "--control-plane", "bench=127.0.0.1", "--dir"])
+            .args(["pki", "init"])
+            .args(nodes.map(|node| format!("--control-plane={node}=127.0.0.1")))
+            .arg("--dir")
             .arg(directory)
             .output()
             .context("run keelson")?;
@@ -32,18 +40,21 @@ impl BenchPki {
             "keelson pki init: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        Ok(Self(directory.to_owned()))
+        Ok(nodes.map(|node| Self {
+            directory: directory.to_owned(),
+            node: node.to_owned(),
+        }))
     }
 
     /// The superuser's credentials, which are exempt from flow control.
     pub fn admin(&self) -> Result<ClientCredentials> {
-        let file = |name| self.0.join(name);
+        let file = |name| self.directory.join(name);
         ClientCredentials::load(&file("ca.crt"), &file("emergency.crt"), &file("emergency.key"))
     }
 
     /// Credentials that are subject to authorization and flow control.
     pub fn issue(&self, user: &str, group: &str) -> Result<ClientCredentials> {
-        let read = |name| fs::read_to_string(self.0.join(name));
+        let read = |name| fs::read_to_string(self.directory.join(name));
         let issuer = Issuer::from_ca_cert_pem(&read("ca.crt")?, KeyPair::from_pem(&read("ca.key")?)?)?;
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
         params.distinguished_name.push(DnType::CommonName, user);
@@ -51,7 +62,7 @@ impl BenchPki {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         let certificate = params.signed_by(&key, &issuer)?.into();
         ClientCredentials::new(
-            &self.0.join("ca.crt"),
+            &self.directory.join("ca.crt"),
             certificate,
             PrivateKeyDer::Pkcs8(key.serialize_der().into()),
         )
@@ -73,17 +84,17 @@ impl BenchPki {
 
     /// A file of the control-plane node.
     pub fn node_file(&self, file: &str) -> PathBuf {
-        self.0.join(NODE).join(file)
+        self.directory.join(&self.node).join(file)
     }
 
     /// The CA certificate as PEM.
     pub fn ca_pem(&self) -> Result<Vec<u8>> {
-        fs::read(self.0.join("ca.crt")).context("read the CA certificate")
+        fs::read(self.directory.join("ca.crt")).context("read the CA certificate")
     }
 
     /// A TLS configuration for serving on loopback.
     pub fn server(&self) -> Result<rustls::ServerConfig> {
-        let own = |file: &str| self.0.join(NODE).join(file);
+        let own = |file: &str| self.directory.join(&self.node).join(file);
         let certificate = CertificateDer::from_pem_file(own("kube-apiserver.crt")).context("read a certificate")?;
         let key = PrivateKeyDer::from_pem_file(own("kube-apiserver.key")).context("read a key")?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());

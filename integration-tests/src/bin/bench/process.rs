@@ -4,7 +4,7 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 
 /// Killed on drop.
 pub struct ChildProcess(pub Child);
@@ -27,19 +27,17 @@ impl Drop for ChildProcess {
     }
 }
 
-/// The user and system CPU time of a process. The kernel counts in hundredths of a second.
+/// The user and system CPU time of a process, and of the children that it has waited for, such as nft. The kernel
+/// counts in hundredths of a second.
 pub fn cpu(pid: u32) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("read the server's CPU time")?;
     // The command name may contain anything, so count the fields from its end.
     let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    let mut ticks = fields
-        .split_whitespace()
-        .skip(11)
-        .map_while(|field| field.parse::<u64>().ok());
-    let (Some(user), Some(system)) = (ticks.next(), ticks.next()) else {
-        bail!("/proc/{pid}/stat: expected CPU times, found {stat:?}");
-    };
-    Ok(Duration::from_millis((user + system) * 10))
+    let ticks = fields.split_whitespace().skip(11).take(4).map(str::parse::<u64>);
+    let ticks: u64 = ticks
+        .sum::<Result<_, _>>()
+        .with_context(|| format!("/proc/{pid}/stat: expected CPU times, found {stat:?}"))?;
+    Ok(Duration::from_millis(ticks * 10))
 }
 
 /// Resident memory of a process, in bytes.

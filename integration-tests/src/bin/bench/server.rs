@@ -34,6 +34,29 @@ impl Implementation {
     }
 }
 
+/// Not in /tmp, which may be a tmpfs, where fsync is free.
+pub fn data_directory() -> Result<tempfile::TempDir> {
+    Ok(tempfile::Builder::new()
+        .prefix("keelson-bench-")
+        .tempdir_in("/var/tmp")?)
+}
+
+/// The ports of an API server and its etcd.
+pub struct ServerPorts {
+    pub api: ReservedPort,
+    /// For clients and for peers.
+    pub etcd: [ReservedPort; 2],
+}
+
+impl ServerPorts {
+    pub fn reserve() -> Self {
+        Self {
+            api: ReservedPort::reserve(),
+            etcd: [ReservedPort::reserve(), ReservedPort::reserve()],
+        }
+    }
+}
+
 /// A new server that has the benchmark namespace.
 pub struct ServerFixture {
     pub server: ApiServerProcess,
@@ -44,13 +67,22 @@ pub struct ServerFixture {
 
 impl ServerFixture {
     pub async fn start(implementation: Implementation) -> Result<Self> {
-        // Not /tmp, which may be a tmpfs, where fsync is free.
-        let directory = tempfile::Builder::new()
-            .prefix("keelson-bench-")
-            .tempdir_in("/var/tmp")?;
+        Self::start_program(implementation, &implementation.program("kube-apiserver")).await
+    }
+
+    pub async fn start_program(implementation: Implementation, program: &Path) -> Result<Self> {
+        let directory = data_directory()?;
         let certificates = BenchPki::make(&directory.path().join("pki"))?;
         let credentials = certificates.admin()?;
-        let mut server = ApiServerProcess::spawn(implementation, &certificates, &directory.path().join("data"))?;
+        let data = directory.path().join("data");
+        let mut server = ApiServerProcess::spawn(
+            implementation,
+            program,
+            &certificates,
+            &data,
+            ServerPorts::reserve(),
+            &[],
+        )?;
         server.ready(&credentials).await?;
         let connection = ApiConnection::open(server.address(), &credentials).await?;
         crate::prepare(&connection).await?;
@@ -67,24 +99,43 @@ impl ServerFixture {
 pub struct ApiServerProcess {
     child: ChildProcess,
     command: Command,
-    port: ReservedPort,
-    etcd: Option<(ChildProcess, [ReservedPort; 2])>,
+    ports: ServerPorts,
+    etcd: Option<ChildProcess>,
 }
 
 impl ApiServerProcess {
     /// Starts Keelson's server and returns it with the time that it took to become ready.
     pub async fn start(certificates: &BenchPki, client: &ClientCredentials, data: &Path) -> Result<(Self, Duration)> {
         let started = Instant::now();
-        let mut server = Self::spawn(Implementation::Keelson, certificates, data)?;
+        let program = Implementation::Keelson.program("kube-apiserver");
+        let mut server = Self::spawn(
+            Implementation::Keelson,
+            &program,
+            certificates,
+            data,
+            ServerPorts::reserve(),
+            &[],
+        )?;
         server.ready(client).await?;
         Ok((server, started.elapsed()))
     }
 
-    fn spawn(implementation: Implementation, certificates: &BenchPki, data: &Path) -> Result<Self> {
-        let (port, data) = (ReservedPort::reserve(), format!("--data-dir={}", data.display()));
-        let mut command = Command::new(implementation.program("kube-apiserver"));
+    /// `membership` are flags for the program that has the datastore.
+    pub fn spawn(
+        implementation: Implementation,
+        program: &Path,
+        certificates: &BenchPki,
+        data: &Path,
+        ports: ServerPorts,
+        membership: &[String],
+    ) -> Result<Self> {
+        let data = format!("--data-dir={}", data.display());
+        let mut command = Command::new(program);
         command
-            .args(["--bind-address=127.0.0.1", &format!("--secure-port={}", port.number())])
+            .args([
+                "--bind-address=127.0.0.1",
+                &format!("--secure-port={}", ports.api.number()),
+            ])
             .args([
                 certificates.file_flag("tls-cert-file", "kube-apiserver.crt"),
                 certificates.file_flag("tls-private-key-file", "kube-apiserver.key"),
@@ -94,27 +145,27 @@ impl ApiServerProcess {
             ]);
         let mut etcd = None;
         if implementation == Implementation::Upstream {
-            let ports = [ReservedPort::reserve(), ReservedPort::reserve()];
             let mut datastore = Command::new(implementation.program("etcd"));
             datastore
-                .args(integration_tests::upstream::etcd_flags(&ports))
-                .args([&data, "--quota-backend-bytes=8000000000"]);
+                .args(integration_tests::upstream::etcd_flags(&ports.etcd))
+                .args([&data, "--quota-backend-bytes=8000000000"])
+                .args(membership);
             command
-                .args(integration_tests::upstream::api_server_flags(&ports))
+                .args(integration_tests::upstream::api_server_flags(&ports.etcd))
                 .arg("--advertise-address=192.0.2.1");
-            etcd = Some((ChildProcess::spawn(&mut datastore)?, ports));
+            etcd = Some(ChildProcess::spawn(&mut datastore)?);
         } else {
-            command.arg(data);
+            command.arg(data).args(membership);
         }
         Ok(Self {
             child: ChildProcess::spawn(&mut command)?,
             command,
-            port,
+            ports,
             etcd,
         })
     }
 
-    async fn ready(&mut self, client: &ClientCredentials) -> Result<()> {
+    pub async fn ready(&mut self, client: &ClientCredentials) -> Result<()> {
         let (started, address) = (Instant::now(), self.address());
         let probe = async || {
             ApiConnection::open(address, client)
@@ -132,9 +183,9 @@ impl ApiServerProcess {
         Ok(())
     }
 
-    /// Restarts it with SIGTERM, as systemd would. Returns the time from the start of the new process until it is ready.
-    pub async fn restart(&mut self, client: &ClientCredentials) -> Result<Duration> {
-        kill(Pid::from_raw(self.pid().try_into()?), Signal::SIGTERM)?;
+    /// Stops it with `signal` and starts it again. Returns the time from the start of the new process until it is ready.
+    pub async fn restart(&mut self, signal: Signal, client: &ClientCredentials) -> Result<Duration> {
+        kill(Pid::from_raw(self.pid().try_into()?), signal)?;
         let signaled = Instant::now();
         while self.child.0.try_wait()?.is_none() {
             ensure!(signaled.elapsed() < TIME_LIMIT, "kube-apiserver did not exit");
@@ -153,7 +204,11 @@ impl ApiServerProcess {
     }
 
     pub fn address(&self) -> SocketAddr {
-        self.port.address()
+        self.ports.api.address()
+    }
+
+    pub fn etcd_address(&self) -> SocketAddr {
+        self.ports.etcd[0].address()
     }
 
     pub fn pid(&self) -> u32 {
@@ -162,7 +217,7 @@ impl ApiServerProcess {
 
     /// The server and, for upstream, etcd.
     pub fn pids(&self) -> impl Iterator<Item = u32> {
-        std::iter::once(self.pid()).chain(self.etcd.iter().map(|(etcd, _)| etcd.0.id()))
+        std::iter::once(self.pid()).chain(self.etcd.iter().map(|etcd| etcd.0.id()))
     }
 
     pub fn cpu(&self) -> Result<Duration> {

@@ -1,0 +1,68 @@
+//! Other programs in the place of a local cluster's daemons.
+
+use std::fs::File;
+use std::process::Child;
+
+use anyhow::{Context, Result};
+use integration_tests::Cluster;
+
+use crate::server::Implementation;
+
+/// Killed on drop.
+#[derive(Default)]
+pub struct Replacements(Vec<Child>);
+
+impl Drop for Replacements {
+    fn drop(&mut self) {
+        for child in &mut self.0 {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+impl Replacements {
+    /// Returns its PID.
+    pub fn start(&mut self, cluster: &Cluster, node: &str, daemon: &str, line: &[String]) -> Result<u32> {
+        let log = File::create(cluster.dir().join(format!("nodes/{node}/log/{daemon}-replacement.log")))?;
+        let mut command = cluster.command_on(node);
+        let child = command.args(line).stdout(log.try_clone()?).stderr(log).spawn()?;
+        let pid = child.id();
+        self.0.push(child);
+        Ok(pid)
+    }
+
+    /// Starts upstream's kube-proxy without Keelson's rules, and returns its PID.
+    pub fn replace_proxy(&mut self, cluster: &Cluster, node: &str) -> Result<u32> {
+        cluster.kill(node, "kube-proxy");
+        cluster
+            .on_node(node, &["nft", "flush", "ruleset"])
+            .context("cannot remove the rules")?;
+        self.start(cluster, node, "kube-proxy", &upstream_line(cluster, node, "kube-proxy"))
+    }
+}
+
+pub fn node_address(cluster: &Cluster, node: &str) -> String {
+    let template = "jsonpath={.status.addresses[0].address}";
+    cluster.kubectl().run(&format!("get node {node} -o {template}"))
+}
+
+/// Upstream's daemon with its default timers, on the API server of its own node as with kubeadm.
+pub fn upstream_line(cluster: &Cluster, node: &str, daemon: &str) -> Vec<String> {
+    let kubeconfig = cluster.dir().join("pki/emergency.kubeconfig");
+    let mut line = vec![
+        Implementation::Upstream.program(daemon).display().to_string(),
+        format!("--kubeconfig={}", kubeconfig.display()),
+        format!("--master=https://{}:6443", node_address(cluster, node)),
+    ];
+    if daemon == "kube-proxy" {
+        let flags = [
+            "--proxy-mode=nftables",
+            "--cluster-cidr=10.244.0.0/16",
+            "--conntrack-max-per-core=0",
+        ];
+        line.extend(flags.map(String::from));
+        line.push(format!("--hostname-override={node}"));
+    }
+    line
+}
