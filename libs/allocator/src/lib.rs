@@ -3,6 +3,8 @@
 mod zero;
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use libmimalloc_sys as mi;
@@ -15,6 +17,14 @@ pub use zero::LazyZeroAllocator;
 pub struct MiAllocator;
 
 const PURGE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The number of purges so far.
+static PURGES: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    /// [`PURGES`] at this thread's last collection. It has no destructor, so using it allocates nothing.
+    static COLLECTED_AT: Cell<usize> = const { Cell::new(0) };
+}
 
 // SAFETY: this is the signature in mimalloc.h, and any thread may call it at any time.
 unsafe extern "C" {
@@ -32,10 +42,21 @@ pub fn purge_periodically() -> std::io::Result<()> {
         drop(std::hint::black_box(Box::new(0u8)));
         loop {
             std::thread::sleep(PURGE_INTERVAL);
+            PURGES.fetch_add(1, Ordering::Relaxed);
             mi_collect(true);
         }
     };
     std::thread::Builder::new().name("purge".into()).spawn(purge).map(drop)
+}
+
+/// Only a page's own thread can release it after other threads have freed its blocks. Without this, a scheduler keeps
+/// three times the memory after a mass deletion.
+#[inline]
+fn collect_once_per_purge() {
+    let purges = PURGES.load(Ordering::Relaxed);
+    if COLLECTED_AT.replace(purges) != purges {
+        mi_collect(false);
+    }
 }
 
 /// All of mimalloc's blocks are word-aligned.
@@ -80,10 +101,12 @@ unsafe impl GlobalAlloc for MiAllocator {
         }
     }
 
-    #[inline]
+    // Inlined into every caller, the check would add megabytes of code.
+    #[inline(never)]
     unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
         // SAFETY: the caller got the block from this allocator and no longer uses it.
-        unsafe { mi::mi_free(block.cast()) }
+        unsafe { mi::mi_free(block.cast()) };
+        collect_once_per_purge();
     }
 }
 
