@@ -143,7 +143,7 @@ impl Registry {
         faults.extend(types::workload_size::validate(&kind.storage, &object, None));
         faults.extend(kind.strategy.validate(&cx, &object));
         if !faults.is_empty() {
-            let preceding = kind.strategy.preceding_error(&cx, &object, None, &faults).await;
+            let preceding = kind.strategy.preceding_error(&cx, &object, None).await;
             return Err(
                 preceding.unwrap_or_else(|| Error::invalid(&kind.group_kind(), &access.attributes.name, faults))
             );

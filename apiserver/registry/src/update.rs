@@ -301,7 +301,7 @@ impl Registry {
             kind.strategy.validate_update(&WriteContext { warned, ..*cx }, old, old)
         });
         if !faults.is_empty() {
-            let preceding = kind.strategy.preceding_error(cx, new, Some(old), &faults).await;
+            let preceding = kind.strategy.preceding_error(cx, new, Some(old)).await;
             let invalid = || Error::invalid(&kind.group_kind(), &access.attributes.name, faults);
             return Err(AttemptOutcome::Refused(preceding.unwrap_or_else(invalid)));
         }

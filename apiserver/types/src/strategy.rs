@@ -70,14 +70,8 @@ pub trait Strategy: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Runs if validation has found `faults`. Returns the error that upstream reports instead, from an earlier step.
-    async fn preceding_error(
-        &self,
-        _cx: &WriteContext<'_>,
-        _new: &Value,
-        _old: Option<&Value>,
-        _faults: &ErrorList,
-    ) -> Option<api::Error> {
+    /// Runs if validation has failed. Returns the error that upstream reports instead, from an earlier step.
+    async fn preceding_error(&self, _cx: &WriteContext<'_>, _new: &Value, _old: Option<&Value>) -> Option<api::Error> {
         None
     }
 

@@ -159,14 +159,13 @@ impl Strategy for Service {
     }
 
     /// Upstream allocates before it validates, so an unavailable address or port is the only cause that it reports.
-    async fn preceding_error(
-        &self,
-        cx: &WriteContext<'_>,
-        new: &Value,
-        old: Option<&Value>,
-        faults: &ErrorList,
-    ) -> Option<api::Error> {
-        if !cx.subresource.is_empty() || faults.iter().any(crate::ip::is_strict_error) {
+    async fn preceding_error(&self, cx: &WriteContext<'_>, new: &Value, old: Option<&Value>) -> Option<api::Error> {
+        if !cx.subresource.is_empty() {
+            return None;
+        }
+        // Without the faults of an update: upstream allocates nothing for a change to an immutable address.
+        let faults = self.validate(cx, new);
+        if faults.is_empty() || faults.iter().any(crate::ip::is_strict_error) {
             return None;
         }
         let allocated = allocators::service(cx, &mut new.clone(), old).await;
