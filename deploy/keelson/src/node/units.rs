@@ -121,8 +121,8 @@ fn restart(groups: &[&[&str]]) -> Result<()> {
     let control_plane = [LEADER_ELECTED_UNITS, API_SERVER_UNITS];
     let is_queued = groups.contains(&LEADER_ELECTED_UNITS);
     if is_queued {
-        // By their `After=`, systemd stops these in this order and starts them in reverse. It finishes the jobs even if
-        // the API server fails or this process is killed, so no daemon stays stopped.
+        // By their `After=`, systemd stops those that run in this order, and starts them in reverse. It finishes the
+        // jobs even if the API server fails or this process is killed, so no daemon stays stopped.
         host::run(
             "systemctl",
             &[&["restart", "--no-block"], control_plane.concat().as_slice()].concat(),
