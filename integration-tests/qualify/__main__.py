@@ -25,8 +25,8 @@ def require_clean(commit: str) -> None:
         raise ValueError(f"the working tree differs from {commit[:8]}: commit your changes, and run this again")
 
 
-def run_suite(name: str, arguments: list[str], commit: str, number: int) -> results.Attempt:
-    log = DIRECTORY / f"{name.replace('/', '-')}-{number}.log"
+def run_suite(name: str, arguments: list[str], commit: str) -> results.Attempt:
+    log = DIRECTORY / f"{name.replace('/', '-')}-{time.strftime('%Y%m%dT%H%M%S')}.log"
     outcome_file = DIRECTORY / "outcome.json"
     outcome_file.unlink(missing_ok=True)
     environment = {**suites.clean_environment(os.environ), FILE_VARIABLE: str(outcome_file), "KEELSON_MAX_FLAKY": "3"}
@@ -49,11 +49,13 @@ def main() -> int:
     DIRECTORY.mkdir(parents=True, exist_ok=True)
     recorded = results.load(RESULTS)
     pending = [] if arguments.report else results.remaining(selected, recorded, commit)
+    if pending and os.geteuid() != 0:
+        raise ValueError("the suites need root")
     for position, name in enumerate(pending, 1):
         require_clean(commit)
         print(f"==> {name} ({position} of {len(pending)})", flush=True)
         earlier = results.on_commit(recorded, name, commit)
-        attempt = run_suite(name, commands[name], commit, len(earlier) + 1)
+        attempt = run_suite(name, commands[name], commit)
         require_clean(commit)
         recorded[name] = results.with_attempt(earlier, attempt)
         results.save(recorded, RESULTS)

@@ -20,6 +20,9 @@ class Attempt:
     def succeeded(self) -> bool:
         return self.status == 0 and bool(self.outcome.passed)
 
+    def failed_in_setup(self) -> bool:
+        return bool(self.outcome.failed_phases) and not self.outcome.passed and not self.outcome.failed
+
 
 # By suite, oldest first. All attempts of a suite are on the same commit.
 Results = dict[str, list[Attempt]]
@@ -44,8 +47,8 @@ def on_commit(results: Results, suite: str, commit: str) -> list[Attempt]:
 
 
 def with_attempt(earlier: list[Attempt], attempt: Attempt) -> list[Attempt]:
-    """An attempt that ran no test, for example without root, was no first run."""
-    return [each for each in earlier if each.outcome.passed or each.outcome.failed] + [attempt]
+    """An attempt whose build or download failed was no first run. One that died without a report was."""
+    return [each for each in earlier if not each.failed_in_setup()] + [attempt]
 
 
 def remaining(suites: list[str], results: Results, commit: str) -> list[str]:

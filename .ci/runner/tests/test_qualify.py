@@ -34,7 +34,7 @@ class QualifyTest(unittest.TestCase):
     def test_attempt_without_tests_is_no_first_run(self):
         not_installed = results.Attempt(NEW, 2, 1, Outcome(failed_phases=["install"]))
         self.assertEqual(results.with_attempt([not_installed], PASSED), [PASSED])
-        self.assertEqual(results.with_attempt([FAILED], PASSED), [FAILED, PASSED])
+        self.assertEqual(results.with_attempt([FAILED, EMPTY], PASSED), [FAILED, EMPTY, PASSED])
 
     def test_failed_suites_run_again_after_the_others(self):
         self.assertEqual(results.remaining(["a", "b"], {"a": [FAILED]}, NEW), ["b", "a"])
