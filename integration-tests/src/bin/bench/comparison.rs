@@ -11,6 +11,7 @@ use crate::server::Implementation;
 const DEFAULT_ROUNDS: usize = 3;
 
 /// Less is better.
+#[derive(Clone)]
 pub struct Cost {
     pub name: String,
     pub unit: &'static str,
@@ -73,6 +74,11 @@ pub async fn compare(
             measure(Implementation::Upstream).await?,
         ]);
     }
+    Ok(print_table(peer, &rounds))
+}
+
+/// Each round has the costs of Keelson and of the peer. Returns each line's ratio.
+pub fn print_table(peer: &str, rounds: &[[Vec<Cost>; 2]]) -> Vec<(String, Spread)> {
     report::remark(&format!(
         "| Cost | Keelson | {peer} | Ratio | Range |\n|---|---|---|---|---|"
     ));
@@ -89,7 +95,7 @@ pub async fn compare(
         ));
         ratios.push((name.clone(), ratio));
     }
-    Ok(ratios)
+    ratios
 }
 
 pub fn round_count() -> Result<usize> {

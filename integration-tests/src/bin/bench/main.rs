@@ -67,6 +67,13 @@ const ON_REQUEST: [&str; 4] = ["apiserver", "baseline", "load", "load-upstream"]
 fn main() -> ExitCode {
     let chosen: Vec<String> = std::env::args().skip(1).collect();
     let wants = |name: &str| chosen.is_empty() || chosen.iter().any(|choice| choice == name);
+    let wants_as_root = |name: &str| {
+        let is_root = nix::unistd::geteuid().is_root();
+        if wants(name) && !is_root {
+            report::remark(&format!("{name}: not measured; it needs root"));
+        }
+        wants(name) && is_root
+    };
     // This process holds the client end of thousands of connections.
     daemon::files::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -112,16 +119,16 @@ fn main() -> ExitCode {
         if wants("daemons") {
             daemons::measure(&runtime)?;
         }
-        if wants("pods") {
+        if wants_as_root("pods") {
             runtime.block_on(pod_startup::run())?;
         }
-        if wants("node-cost") {
+        if wants_as_root("node-cost") {
             runtime.block_on(node_cost::run())?;
         }
-        if wants("dns") {
+        if wants_as_root("dns") {
             runtime.block_on(dns::run())?;
         }
-        if wants("endpoint-change") {
+        if wants_as_root("endpoint-change") {
             runtime.block_on(endpoint_change::run())?;
         }
         // Only on request, because upstream takes six minutes for each failure.

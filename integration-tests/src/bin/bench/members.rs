@@ -15,8 +15,8 @@ use crate::{BENCHMARK_TIME_LIMIT, prepare, requests, service_client};
 const NAMES: [&str; 3] = ["one", "two", "three"];
 /// Both servers continue to initialize after they are ready.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
-/// For the other members to apply the last writes.
-const CATCH_UP_TIME: Duration = Duration::from_millis(500);
+/// Keelson writes to sled every five seconds, and takes up to five more.
+const CATCH_UP_TIME: Duration = Duration::from_secs(11);
 /// Requests in flight, and their total.
 const LOADS: [(usize, usize); 2] = [(1, 1_500), (64, 5_000)];
 
@@ -54,6 +54,9 @@ async fn measure(implementation: Implementation) -> Result<Vec<Cost>> {
     prepare(&connection).await?;
 
     let cpu = || members.iter().map(ApiServerProcess::cpu).sum::<Result<Duration>>();
+    let before = cpu()?;
+    tokio::time::sleep(CATCH_UP_TIME).await;
+    let idle = cpu()? - before;
     let mut costs = Vec::new();
     for (kind, resource) in [("ConfigMap", "configmaps"), ("pod", "pods")] {
         for (in_flight, total) in LOADS {
@@ -74,7 +77,7 @@ async fn measure(implementation: Implementation) -> Result<Vec<Cost>> {
             let before = cpu()?;
             let load = drive(follower, &connection, plan, create).await?;
             tokio::time::sleep(CATCH_UP_TIME).await;
-            let each = (cpu()? - before).as_secs_f64() / load.requests() as f64;
+            let each = (cpu()? - before).saturating_sub(idle).as_secs_f64() / load.requests() as f64;
             let name = |what| format!("Create a {kind}, {in_flight} in flight: {what}");
             costs.extend([
                 Cost::record(&name("CPU"), "µs", each * 1e6),

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use http::Method;
 use integration_tests::upstream::UpstreamKubelet;
 use integration_tests::{Cluster, within};
@@ -42,7 +42,6 @@ pub struct NodeFixture {
 impl NodeFixture {
     /// With Keelson's daemons.
     pub async fn start() -> Result<Self> {
-        ensure!(nix::unistd::geteuid().is_root(), "this benchmark needs root");
         let cluster = Cluster::start(1, 1);
         Ok(Self {
             connection: connect(&cluster).await?,

@@ -48,9 +48,10 @@ async fn measure(implementation: Implementation) -> Result<Vec<Cost>> {
     let scraper = Scraper::connect(&node, implementation).await?;
     scraper.run(WARM_UP_SCRAPES).await?;
     let daemons = [node.kubelet_pid, node.proxy_pid];
+    let runtime = runtime_pids(&node)?;
     let cpu = || -> Result<[Duration; 2]> {
         let own = daemons.into_iter().map(process::cpu).sum::<Result<_>>()?;
-        Ok([own, process::cpu(node.runtime_pid())?])
+        Ok([own, runtime.iter().copied().map(process::cpu).sum::<Result<_>>()?])
     };
     let (started, before) = (Instant::now(), cpu()?);
     scraper.run(MEASURED_SCRAPES).await?;
@@ -59,9 +60,23 @@ async fn measure(implementation: Implementation) -> Result<Vec<Cost>> {
     let bytes: u64 = daemons.into_iter().map(process::resident).sum::<Result<_>>()?;
     Ok(vec![
         Cost::record("CPU of the kubelet and kube-proxy", "millicores", own),
-        Cost::record("CPU of containerd", "millicores", runtime),
+        Cost::record("CPU of containerd and its shims", "millicores", runtime),
         Cost::record("Memory of the kubelet and kube-proxy", "MB", bytes as f64 / 1e6),
     ])
+}
+
+/// The shims are not containerd's children, but they share its network namespace.
+fn runtime_pids(node: &NodeFixture) -> Result<Vec<u32>> {
+    let network = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/net"));
+    let own_network = network(node.runtime_pid())?;
+    let is_runtime = |pid: &u32| {
+        std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with("containerd"))
+            && network(*pid).is_ok_and(|other| other == own_network)
+    };
+    let pids = std::fs::read_dir("/proc")?
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(pids.filter(is_runtime).collect())
 }
 
 struct Scraper<'a> {

@@ -1,5 +1,6 @@
 //! The time from a pod's creation to its first response through a Service.
 
+use std::cell::RefCell;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -8,9 +9,8 @@ use anyhow::Result;
 use crate::bare_runtime::BareRuntime;
 use crate::comparison::{self, Cost};
 use crate::node::{self, NodeFixture, PODS, SERVICES, SETTLE_TIME};
-use crate::report::{self, number};
 use crate::server::Implementation;
-use crate::{millis, service_client};
+use crate::{millis, report, service_client};
 
 const ONE_BY_ONE: usize = 9;
 const TOGETHER: usize = 100;
@@ -18,20 +18,26 @@ const TOGETHER: usize = 100;
 const PAUSE: Duration = Duration::from_millis(1_370);
 
 pub async fn run() -> Result<()> {
-    comparison::compare(&comparison::upstream_name(), through_daemons).await?;
-    let mut rounds = Vec::new();
-    for _ in 0..comparison::round_count()? {
-        eprintln!("CRI calls alone");
-        let node = NodeFixture::start().await?;
-        let runtime = BareRuntime::replace_kubelet(&node).await?;
-        rounds.push(time_pods(async |numbers| runtime.start_pods(numbers).await).await?);
-    }
-    report::remark("\n| Cost | CRI calls alone |\n|---|---|");
-    for (line, Cost { name, unit, .. }) in rounds[0].iter().enumerate() {
-        let [_, median, _] = comparison::spread(rounds.iter().map(|costs| costs[line].value));
-        report::remark(&format!("| {name} | {} {unit} |", number(median)));
-    }
+    let limits = RefCell::new(Vec::new());
+    let measure = async |implementation| {
+        let costs = through_daemons(implementation).await?;
+        if implementation == Implementation::Keelson {
+            let pair = [costs.clone(), through_runtime().await?];
+            limits.borrow_mut().push(pair);
+        }
+        Ok(costs)
+    };
+    comparison::compare(&comparison::upstream_name(), measure).await?;
+    report::remark("");
+    comparison::print_table("CRI calls alone", &limits.into_inner());
     Ok(())
+}
+
+async fn through_runtime() -> Result<Vec<Cost>> {
+    eprintln!("CRI calls alone");
+    let node = NodeFixture::start().await?;
+    let runtime = BareRuntime::replace_kubelet(&node).await?;
+    time_pods(async |numbers| runtime.start_pods(numbers).await).await
 }
 
 async fn through_daemons(implementation: Implementation) -> Result<Vec<Cost>> {

@@ -7,6 +7,7 @@ use http::Method;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
+use crate::connection::ApiConnection;
 use crate::load::{BenchRequest, LoadPlan, drive};
 use crate::report::{self, BenchmarkResult, Measurement};
 use crate::server::{Implementation, ServerFixture};
@@ -26,24 +27,12 @@ const FIGURES: [&str; 4] = [
 pub async fn run() -> Result<()> {
     for (count, size) in STORES {
         let mut fixture = ServerFixture::start(Implementation::Keelson).await?;
-        let text = "x".repeat(size);
-        let create = |number| {
-            let object = json!({"metadata": {"name": format!("o-{number}")}, "data": {"text": text}});
-            BenchRequest::json(
-                Method::POST,
-                "/api/v1/namespaces/bench/configmaps",
-                object.to_string().into(),
-            )
-        };
-        let plan = LoadPlan {
-            total: count,
-            in_flight: 16,
-            limit: Duration::MAX,
-        };
-        drive(&fixture.server, &fixture.connection, plan, create).await?;
-        tokio::time::sleep(SETTLE_TIME).await;
         let mut rounds = Vec::new();
-        for _ in 0..comparison::round_count()? {
+        write_all(&fixture, count, size, None).await?;
+        for round in 0..comparison::round_count()? {
+            // After a crash, sled is written afresh. This gives it the garbage of a store in use.
+            write_all(&fixture, count, size, Some(round)).await?;
+            tokio::time::sleep(SETTLE_TIME).await;
             let clean = restart(&mut fixture, Signal::SIGTERM).await?;
             rounds.push([clean, restart(&mut fixture, Signal::SIGKILL).await?]);
         }
@@ -58,6 +47,28 @@ pub async fn run() -> Result<()> {
         });
     }
     Ok(())
+}
+
+/// Creates the objects, or updates them for a round.
+async fn write_all(fixture: &ServerFixture, total: usize, size: usize, round: Option<usize>) -> Result<()> {
+    const PATH: &str = "/api/v1/namespaces/bench/configmaps";
+    let connection = ApiConnection::open(fixture.server.address(), &fixture.certificates.admin()?).await?;
+    let data = json!({"text": "x".repeat(size), "round": format!("{round:?}")});
+    let write = |number| {
+        let body = json!({"metadata": {"name": format!("o-{number}")}, "data": data})
+            .to_string()
+            .into();
+        match round {
+            None => BenchRequest::json(Method::POST, PATH, body),
+            Some(_) => BenchRequest::json(Method::PUT, &format!("{PATH}/o-{number}"), body),
+        }
+    };
+    let plan = LoadPlan {
+        total,
+        in_flight: 16,
+        limit: Duration::MAX,
+    };
+    drive(&fixture.server, &connection, plan, write).await.map(drop)
 }
 
 /// Returns the values of [`FIGURES`].
