@@ -157,6 +157,22 @@ async fn last_cluster_ips_are_allocated_once() {
     );
     let (code, refused) = admin.create(path, taken).await;
     let ip = created["spec"]["clusterIP"].as_str().unwrap();
+    let invalid = service("invalid", json!({"ports": [{"port": 0}], "clusterIP": ip}));
+    let (_, invalid) = admin.create(path, invalid).await;
+    assert!(message(&invalid).ends_with("is already allocated"), "{invalid}");
+    admin
+        .create(path, service("moving", json!({"ports": [{"port": 80}]})))
+        .await;
+    let moved = json!({"spec": {"clusterIP": ip, "clusterIPs": [ip]}});
+    let (_, moved) = admin
+        .call(
+            Method::PATCH,
+            &format!("{path}/moving"),
+            "application/merge-patch+json",
+            moved,
+        )
+        .await;
+    assert!(message(&moved).ends_with("may not change once set"), "{moved}");
     let want = format!(
         "Service \"taken\" is invalid: spec.clusterIPs: Invalid value: [\"{ip}\"]: failed to allocate IP {ip}: provided IP is already allocated"
     );
