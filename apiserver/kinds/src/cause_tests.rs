@@ -30,16 +30,20 @@ async fn causes(resource: &str, old: Option<Value>, mut new: Value) -> Vec<Strin
     });
     strategy.default(&mut new);
     let completed = strategy.complete(&cx, &mut new, old.as_ref()).await;
-    let found = match (completed, old) {
-        (Err(error), _) => error.causes().to_vec(),
-        (Ok(()), Some(old)) => strategy
-            .validate_update(&cx, &new, &old)
-            .iter()
-            .map(|error| error.cause())
-            .collect(),
-        (Ok(()), None) => {
-            strategy.prepare_create(&cx, &mut new);
-            strategy.validate(&cx, &new).iter().map(|error| error.cause()).collect()
+    let found = match completed {
+        Err(error) => error.causes().to_vec(),
+        Ok(()) => {
+            let faults = match &old {
+                Some(old) => strategy.validate_update(&cx, &new, old),
+                None => {
+                    strategy.prepare_create(&cx, &mut new);
+                    strategy.validate(&cx, &new)
+                }
+            };
+            match strategy.preceding_error(&cx, &new, old.as_ref()).await {
+                Some(error) if !faults.is_empty() => error.causes().to_vec(),
+                _ => faults.iter().map(|error| error.cause()).collect(),
+            }
         }
     };
     let describe = |cause: api::meta::StatusCause| {

@@ -160,14 +160,12 @@ async fn last_cluster_ips_are_allocated_once() {
     let invalid = service("invalid", json!({"ports": [{"port": 0}], "clusterIP": ip}));
     let (_, invalid) = admin.create(path, invalid).await;
     assert!(message(&invalid).ends_with("is already allocated"), "{invalid}");
-    admin
-        .create(path, service("moving", json!({"ports": [{"port": 80}]})))
-        .await;
-    let moved = json!({"spec": {"clusterIP": ip, "clusterIPs": [ip]}});
+    // The Service `kubernetes` has this one.
+    let moved = json!({"spec": {"clusterIP": "10.96.0.1", "clusterIPs": ["10.96.0.1"]}});
     let (_, moved) = admin
         .call(
             Method::PATCH,
-            &format!("{path}/moving"),
+            &format!("{path}/again"),
             "application/merge-patch+json",
             moved,
         )
