@@ -180,6 +180,8 @@ async fn member_cannot_leave_if_quorum_would_be_lost() {
         (cluster.voters(leader).await == ["m1", "m2", "m3"]).then_some(())
     })
     .await;
+    // A voter that has not received the membership yet counts as unreachable.
+    cluster.assert_same_everywhere(1).await;
     let others: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
     let numbers = [cluster.raft_id(others[0]).await, cluster.raft_id(others[1]).await];
     cluster.kill(others[0]).await;
@@ -208,6 +210,8 @@ async fn removed_leader_stays_removed() {
         (cluster.voters(leader).await == ["m1", "m2", "m3"]).then_some(())
     })
     .await;
+    // A voter that has not received the membership yet counts as unreachable.
+    cluster.assert_same_everywhere(1).await;
     let node_id = cluster.raft_id(leader).await;
     let other = (1..=3).find(|id| *id != leader).unwrap();
     let mut client = cluster.client(other).await;
