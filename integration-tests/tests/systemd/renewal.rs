@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use crate::machine::{Machine, poll};
 use crate::rotation::rotate_cas;
 use crate::traffic::{self, ClientTraffic};
-use crate::{ADDRESS, DAEMONS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, wait_until_active};
+use crate::{
+    ADDRESS, DAEMONS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, machine_with_kubectl, wait_until_active,
+};
 
 const SECOND: &str = "192.0.2.2";
 const PKI: &str = "/etc/kubernetes/pki";
@@ -47,9 +49,7 @@ fn first_to_expire(machine: &Machine) -> String {
 
 #[test]
 fn renewal_leaves_no_daemon_stopped_if_the_api_server_fails_or_it_is_killed() {
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    let one = Machine::boot("halted", &[(directory.path(), "/keelson")]);
+    let (_directory, one) = machine_with_kubectl("halted");
     keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
     one.sh("systemctl stop keelson-config; mkdir /etc/systemd/system/kube-apiserver.service.d");
     let drop_in = "/etc/systemd/system/kube-apiserver.service.d/obstacle.conf";
