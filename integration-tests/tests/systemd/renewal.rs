@@ -147,17 +147,17 @@ fn certificates_renew_and_cas_rotate_under_load() {
     visits.check();
 
     eprintln!("--- the agents replace the certificates when their lifetime changes");
-    for (edit, days) in [
-        ("$a certificateLifetime: 2h", "in 0 days"),
+    for (edit, remaining) in [
+        ("$a certificateLifetime: 2h", " minutes"),
         ("/^certificateLifetime/d", "in 36"),
     ] {
         one.sh(&format!(
             "keelson config get | sed '{edit}' | keelson config apply -f -"
         ));
         for machine in [&one, &two] {
-            poll(Instant::now() + 2 * TIMEOUT, days, || {
+            poll(Instant::now() + 2 * TIMEOUT, remaining, || {
                 std::thread::sleep(Duration::from_secs(1));
-                keelson(machine, "status").is_ok_and(|report| report.contains(days))
+                keelson(machine, "status").is_ok_and(|report| report.contains(remaining))
             });
         }
         visits.check();
