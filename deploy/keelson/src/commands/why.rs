@@ -157,10 +157,7 @@ async fn read_explanation(api: &ApiClient, subject_and_query: &str) -> Result<St
 
 /// Without the scheduler's verdicts, its summary in the pod's status has to do.
 fn describe_unscheduled_pod(pod: &Value, error: &anyhow::Error) -> String {
-    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-    let message = conditions
-        .find(|condition| condition["type"] == "PodScheduled")
-        .and_then(|condition| condition["message"].as_str());
+    let message = pod.condition("PodScheduled")["message"].as_str();
     format!(
         "The pod is not scheduled: {}\nNot checked: each node's reason ({error:#})",
         message
