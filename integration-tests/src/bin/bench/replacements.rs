@@ -1,25 +1,16 @@
 //! Other programs in the place of a local cluster's daemons.
 
 use std::fs::File;
-use std::process::Child;
 
 use anyhow::{Context, Result};
 use integration_tests::Cluster;
 
+use crate::process::ChildProcess;
 use crate::server::Implementation;
 
 /// Killed on drop.
 #[derive(Default)]
-pub struct Replacements(Vec<Child>);
-
-impl Drop for Replacements {
-    fn drop(&mut self) {
-        for child in &mut self.0 {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
+pub struct Replacements(Vec<ChildProcess>);
 
 impl Replacements {
     /// Returns its PID.
@@ -28,7 +19,7 @@ impl Replacements {
         let mut command = cluster.command_on(node);
         let child = command.args(line).stdout(log.try_clone()?).stderr(log).spawn()?;
         let pid = child.id();
-        self.0.push(child);
+        self.0.push(ChildProcess(child));
         Ok(pid)
     }
 
