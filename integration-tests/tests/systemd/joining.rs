@@ -60,6 +60,45 @@ fn restart_under_load(server: &Machine, client: &Machine) {
 }
 
 #[test]
+fn failed_setup_starts_again_what_it_stopped() {
+    const AGENT: &str = "keelson-config";
+    let directory = tempfile::tempdir().expect("temporary folder");
+    copy_binaries(directory.path());
+    copy_kubectl(directory.path());
+    let boot = |label| Machine::boot(label, &[(directory.path(), "/keelson")]);
+    let (one, two) = (boot("one"), boot("two"));
+    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    let init = format!("init --name one --address {ADDRESS}");
+    let [join, _] = join_commands(&keelson(&one, &init).expect("a cluster"));
+    let join = format!("{join} --name two");
+    keelson(&two, &join).expect("it joins");
+    let fails_early = |machine: &Machine, line: &str| {
+        machine.sh("mount --bind /bin/false $(command -v systemd-sysusers)");
+        let error = keelson(machine, line).expect_err(line);
+        assert!(error.contains("systemd-sysusers"), "{error}");
+        machine.sh("umount $(command -v systemd-sysusers)");
+    };
+
+    for (machine, line) in [(&one, &init), (&two, &join)] {
+        fails_early(machine, line);
+        wait_until_active(machine, AGENT);
+    }
+
+    eprintln!("--- without its credentials, a node must stop its kubelet to join again");
+    two.run(["systemctl", "stop", AGENT]);
+    two.sh("rm /etc/kubernetes/pki/kubelet.kubeconfig");
+    let before = two.property("kubelet", "InvocationID");
+    fails_early(&two, &join);
+    assert_ne!(two.property("kubelet", "InvocationID"), before);
+    assert_ne!(two.property("kubelet", "ActiveState"), "inactive");
+    assert_eq!(
+        two.property(AGENT, "ActiveState"),
+        "inactive",
+        "the operator stopped it"
+    );
+}
+
+#[test]
 fn nodes_join_with_a_token_and_reset_cleanly() {
     let directory = tempfile::tempdir().expect("temporary folder");
     copy_binaries(directory.path());

@@ -194,6 +194,7 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         revision,
         ..node_list.add(&name, address, true)?
     };
+    let _agent = agent::pause();
     let start = || install_bundle(&bundle, arguments.without_gateway);
     if may_create {
         bootstrap::permit_during(start)?;
@@ -260,8 +261,7 @@ pub fn join(arguments: JoinArguments) -> Result<()> {
         if let Some(revision) = &bundle.revision {
             overlap::check(&revision.config, Some(bundle.machine.address))?;
         }
-        install_bundle(&bundle, arguments.without_gateway)?;
-        return agent::enable();
+        return install_joined(&bundle, arguments.without_gateway);
     };
     preflight::check(arguments.control_plane)?;
     let newcomer = JoiningNode {
@@ -273,8 +273,7 @@ pub fn join(arguments: JoinArguments) -> Result<()> {
         control_plane: arguments.control_plane,
     };
     let bundle = block_on(newcomer.join())??;
-    install_bundle(&bundle, arguments.without_gateway)?;
-    agent::enable()?;
+    install_joined(&bundle, arguments.without_gateway)?;
     if bundle.machine.raft_peers.len() == 1 {
         output::note(TWO_CONTROL_PLANES_WARNING);
     }
@@ -425,6 +424,12 @@ fn rejoin_commands(machine: &NodeDescription) -> String {
     format!(
         "`keelson node add {name} --address {address}{role} --output {name}.tar` here, then `keelson join {name}.tar` on that node"
     )
+}
+
+fn install_joined(bundle: &JoinBundle, without_gateway: bool) -> Result<()> {
+    let _agent = agent::pause();
+    install_bundle(bundle, without_gateway)?;
+    agent::enable()
 }
 
 fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<()> {

@@ -13,6 +13,7 @@ use super::bundle::NodeDescription;
 use super::node_list::sync_node_list;
 use super::renewal::UrgentRenewals;
 use super::unit_monitor::UnitMonitor;
+use super::units::PausedUnit;
 use super::watches::Watches;
 use super::{CLUSTER_DIR, NodeList, api_servers, fencing, files, http_proxy, library_updates, services, this_node};
 use crate::cluster::api::is_not_found;
@@ -42,9 +43,9 @@ pub fn enable() -> Result<()> {
     host::run("systemctl", &["enable", "--quiet", "--now", UNIT]).map(drop)
 }
 
-/// Keeps the agent from changing files during a setup. The unit may not exist yet.
-pub fn stop() {
-    let _ = host::run("systemctl", &["stop", UNIT]);
+/// Keeps the agent from changing files during a setup.
+pub fn pause() -> PausedUnit {
+    PausedUnit::new(UNIT)
 }
 
 /// Prints the agent's problem, if any, and returns the number of problems.

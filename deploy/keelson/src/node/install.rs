@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::bundle::{JoinBundle, NodeDescription};
 use super::gateway::{self, GATEWAY, GatewayAction};
-use super::{agent, containerd, credentials, files, host_state, preflight, renewal, units};
+use super::{containerd, credentials, files, host_state, preflight, renewal, units};
 pub use crate::config::daemons::UNITS;
 use crate::system::{host, output};
 
@@ -24,12 +24,11 @@ const SYSTEM_BIN_DIRS: [&str; 2] = ["/usr/bin", "/usr/local/bin"];
 const UNIT_BIN_PREFIX: &str = "/usr/bin/";
 
 /// Installs the bundle on this host and starts its daemons. Idempotent, and preserves the operator's configuration
-/// changes.
+/// changes. The caller pauses the configuration agent.
 pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> {
     let machine = &bundle.machine;
     preflight::check_address(machine.address)?;
     check_encryption_key(bundle, Path::new("/"))?;
-    agent::stop();
     let programs = install_daemons(&daemons(machine))?;
     let cgroups = files::host_environment().cgroup_driver;
     install_files(bundle)?;

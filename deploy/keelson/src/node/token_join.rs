@@ -15,6 +15,7 @@ use super::csr::{self, IssuedCertificate};
 use super::host_state::HostState;
 use super::install::CONFIG_DIR;
 use super::node_list::NodeList;
+use super::units::PausedUnit;
 use super::{CLUSTER_DIR, overlap};
 use crate::cluster::api::{self, ApiClient, ApiCredentials};
 use crate::cluster::config_store::{Revision, StoredConfig};
@@ -23,7 +24,7 @@ use crate::cluster::token::JoinToken;
 use crate::cluster::{ca_rotation, load_balancing, removal, token_secrets};
 use crate::pki;
 use crate::pki::rotation::certificates;
-use crate::system::{host, output};
+use crate::system::output;
 
 /// How long a new cluster may take to publish its CA.
 const CLUSTER_STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -149,13 +150,8 @@ async fn request_client_certificate(api: &ApiClient, name: &str, own: Option<&st
     output::line(
         "stopping the kubelet: this node can rejoin after 40 seconds without a heartbeat; its pods keep running",
     );
-    let kubelet = |verb| host::run("systemctl", &[verb, "kubelet"]);
-    let is_stopped = kubelet("stop").is_ok();
-    let issued = csr::request_node_client_certificate(api, name).await;
-    if issued.is_err() && is_stopped {
-        kubelet("start")?;
-    }
-    issued
+    let _kubelet = PausedUnit::new("kubelet");
+    csr::request_node_client_certificate(api, name).await
 }
 
 /// Fetches the server's CA and verifies its fingerprint.

@@ -106,6 +106,36 @@ pub fn disable(units: &[&str]) -> Result<()> {
     Ok(())
 }
 
+/// A unit that a command has stopped. If it was running, it starts again when this is dropped, so that a failed command
+/// does not leave it stopped.
+#[must_use]
+pub struct PausedUnit(Option<&'static str>);
+
+impl PausedUnit {
+    /// Stops the unit, if it exists.
+    pub fn new(unit: &'static str) -> Self {
+        let state = host::run("systemctl", &["show", "--value", "--property=ActiveState", unit]);
+        // A daemon that cannot reach the API server is still activating.
+        let was_running = state.is_ok_and(|state| matches!(state.trim(), "active" | "activating" | "reloading"));
+        let _ = host::run("systemctl", &["stop", unit]);
+        Self(was_running.then_some(unit))
+    }
+
+    pub fn keep_stopped(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for PausedUnit {
+    fn drop(&mut self) {
+        if let Some(unit) = self.0
+            && let Err(error) = host::run("systemctl", &["start", "--no-block", unit])
+        {
+            output::line(format_args!("warning: {error:#}"));
+        }
+    }
+}
+
 /// Restarts the node daemons. Pods keep running.
 pub fn restart_node() -> Result<()> {
     restart(&[NODE_UNITS])

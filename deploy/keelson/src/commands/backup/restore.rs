@@ -170,12 +170,14 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
     ));
     // Write the snapshot, which may run out of disk space, before stopping anything.
     write_snapshot(&store, path, arguments, &contents)?;
-    // The agent would write into the directories that are being replaced.
-    node::agent::stop();
-    stop_control_plane()?;
     let is_paused = arguments.replace
         && files == RestoreMode::Complete
         && manifests::pause_if_changed(|path| Some(&*kept.get(path.strip_prefix(root).ok()?)?.content))?;
+    // The agent would write into the directories that are being replaced.
+    let agent = node::agent::pause();
+    stop_control_plane()?;
+    // From here on, it could restart a daemon on half of the files.
+    agent.keep_stopped();
     let aside = format!("replaced-{}", retention::timestamp(now));
     let mut moved = move_store_aside(&store, &aside)?;
     if files == RestoreMode::Replace {
