@@ -157,7 +157,8 @@ fn certificates_renew_and_cas_rotate_under_load() {
         for machine in [&one, &two] {
             poll(Instant::now() + 2 * TIMEOUT, remaining, || {
                 std::thread::sleep(Duration::from_secs(1));
-                keelson(machine, "status").is_ok_and(|report| report.contains(remaining))
+                let is_expected = |line: &str| line.starts_with("certificates: ") && line.contains(remaining);
+                keelson(machine, "status").is_ok_and(|report| report.lines().any(is_expected))
             });
         }
         visits.check();
