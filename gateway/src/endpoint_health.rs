@@ -94,7 +94,6 @@ impl EndpointHealth {
 
     fn update(&self, endpoint: SocketAddr, now: Instant, change: impl FnOnce(&mut Failures)) {
         let failing = &mut self.state.lock().failing;
-        failing.retain(|_, failures| now - failures.last < RETENTION);
         let failures = failing.entry(endpoint).or_insert(Failures {
             error_responses: 0,
             last: now,
@@ -103,6 +102,9 @@ impl EndpointHealth {
         });
         if now - failures.last >= ERROR_WINDOW {
             failures.error_responses = 0;
+        }
+        if now - failures.last >= RETENTION {
+            failures.outage = None;
         }
         failures.last = now;
         change(failures);
