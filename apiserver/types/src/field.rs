@@ -368,11 +368,12 @@ impl<'a> FieldCursor<'a> {
 
     fn report_duplicates(&self, errors: &mut ErrorList, name: &str, counts: impl Fn(&FieldCursor<'_>) -> bool) {
         let mut seen = std::collections::HashSet::new();
+        let missing = Value::from("");
         for item in self.items() {
             let field = if name.is_empty() { item } else { item.get(name) };
-            let value = if field.exists() { field.value.clone() } else { "".into() };
+            let value = if field.exists() { field.value } else { &missing };
             if counts(&field) && !seen.insert(value.to_string()) {
-                field.duplicate_of(errors, value, "");
+                field.duplicate_of(errors, value.clone(), "");
             }
         }
     }
