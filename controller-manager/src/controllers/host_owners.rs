@@ -11,7 +11,7 @@ use api::ObjectKey;
 use api::core::v1::{ConfigMap, Namespace};
 use api::ingress::{CONTROLLER, is_served};
 use api::meta::ObjectMeta;
-use client::{Cache, Client, CustomObject, Event, EventRecorder, EventType, Informer, ListParams, Patch};
+use client::{Client, CustomObject, Event, EventRecorder, EventType, Patch};
 use controller::{Action, Error};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
@@ -63,8 +63,8 @@ pub(crate) struct OwnershipCaches {
     /// Ingresses, Gateways and ListenerSets.
     pub routing: IngressCaches,
     routes: [LazyCache<CustomObject<RouteSpec>>; 3],
-    policy: Cache<ConfigMap>,
-    ledger: Cache<ConfigMap>,
+    policy: LazyCache<ConfigMap>,
+    ledger: LazyCache<ConfigMap>,
     namespaces: LazyCache<Namespace>,
 }
 
@@ -86,11 +86,10 @@ pub(crate) fn watch(
         informer.on_event(on_event);
         informer.lazy_cache()
     });
-    let [policy, ledger] = [POLICY_CONFIG_MAP, LEDGER_CONFIG_MAP].map(|name| {
-        let params = ListParams::namespace(NAMESPACE).fields(&format!("metadata.name={name}"));
-        let informer = Informer::<ConfigMap>::new(&setup.client, &params);
+    let [policy, ledger] = setup.ingress_informers.config_maps.each_mut().map(|informer| {
         let handler = handler.clone();
-        informer.on_event(move |_| handler()).start(&setup.shutdown)
+        informer.on_event(move |_| handler());
+        informer.lazy_cache()
     });
     setup.ingress_informers.on_change(handler.clone());
     setup.informers.namespaces.on_event(move |event| {

@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 
 use api::GroupVersionResource;
 use api::ObjectKey;
+use api::core::v1::ConfigMap;
 use api::meta::ObjectMeta;
 use api::networking::v1::{Ingress, IngressClass, IngressRule};
 use client::{Client, CustomObject, Event, Informer, ListParams};
 use daemon::Shutdown;
+use hostnames::{LEDGER_CONFIG_MAP, NAMESPACE, POLICY_CONFIG_MAP};
 use serde::Deserialize;
 
 use crate::setup::{LazyCache, SharedInformer};
@@ -119,6 +121,8 @@ pub struct IngressInformers {
     pub sets: SharedInformer<CustomObject<GatewaySpec>>,
     /// Only for host ownership, so they are not part of [`IngressCaches`].
     pub routes: [SharedInformer<CustomObject<RouteSpec>>; 3],
+    /// The host policy and the ledger, also only for host ownership.
+    pub config_maps: [SharedInformer<ConfigMap>; 2],
 }
 
 /// The caches of [`IngressInformers`].
@@ -146,10 +150,14 @@ impl IngressInformers {
             sets: Informer::custom(client, &resource("listenersets"), &params).into(),
             routes: ["httproutes", "grpcroutes", "tlsroutes"]
                 .map(|name| Informer::custom(client, &resource(name), &params).into()),
+            config_maps: [POLICY_CONFIG_MAP, LEDGER_CONFIG_MAP].map(|name| {
+                let params = ListParams::namespace(NAMESPACE).fields(&format!("metadata.name={name}"));
+                SharedInformer::from(Informer::<ConfigMap>::new(client, &params))
+            }),
         }
     }
 
-    /// Calls `handler` after every change to any of these kinds, except routes.
+    /// Calls `handler` after every change to any of these kinds, except routes and ConfigMaps.
     pub(crate) fn on_change(&mut self, handler: impl Fn() + Clone + Send + Sync + 'static) {
         fn any<K>(handler: impl Fn() + Send + Sync + 'static) -> impl Fn(&Event<K>) + Send + Sync + 'static {
             move |_| handler()
@@ -183,6 +191,9 @@ impl IngressInformers {
         }
         for routes in self.routes.into_iter().filter(SharedInformer::has_handlers) {
             routes.start(shutdown);
+        }
+        for config_map in self.config_maps.into_iter().filter(SharedInformer::has_handlers) {
+            config_map.start(shutdown);
         }
     }
 }
