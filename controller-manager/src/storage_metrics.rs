@@ -166,14 +166,14 @@ pub(crate) fn plugin_name(volume: &PersistentVolume) -> String {
             return Some(format!("kubernetes.io/csi:{}", csi.driver));
         }
         let sources = [
-            ("local-volume", spec.local.is_some()),
-            ("host-path", spec.host_path.is_some()),
-            ("nfs", spec.nfs.is_some()),
-            ("iscsi", spec.iscsi.is_some()),
-            ("fc", spec.fc.is_some()),
+            (LOCAL_PLUGIN, spec.local.is_some()),
+            ("kubernetes.io/host-path", spec.host_path.is_some()),
+            (NFS_PLUGIN, spec.nfs.is_some()),
+            ("kubernetes.io/iscsi", spec.iscsi.is_some()),
+            ("kubernetes.io/fc", spec.fc.is_some()),
         ];
         let (name, _) = sources.into_iter().find(|(_, is_set)| *is_set)?;
-        Some(format!("kubernetes.io/{name}"))
+        Some(name.to_owned())
     });
     plugin.unwrap_or_else(|| "N/A".to_owned())
 }
