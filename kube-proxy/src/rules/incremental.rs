@@ -68,12 +68,8 @@ impl IncrementalPlan {
 
     fn update_service(&mut self, key: &ObjectKey, slices: &[Arc<EndpointSlice>]) -> Result<(), NeedsFullPlan> {
         // Fewer endpoints may make room for a rejected Service.
-        if self
-            .rules
-            .rejected
-            .keys()
-            .any(|rejected| rejected.namespace == key.namespace)
-        {
+        let first_rejected = self.rules.rejected.range(ObjectKey::new(&key.namespace, "")..).next();
+        if first_rejected.is_some_and(|(rejected, _)| rejected.namespace == key.namespace) {
             return Err(NeedsFullPlan);
         }
         let wanted = (key.namespace.as_str(), key.name.as_str());

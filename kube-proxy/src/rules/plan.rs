@@ -157,6 +157,9 @@ impl<'a> ServicePlan<'a> {
             }
         }
         summary.has_conflict = self.has_conflict.get();
+        // The ports of a Service usually have the same endpoints.
+        summary.hairpin.sort_unstable();
+        summary.hairpin.dedup();
         summary
     }
 
