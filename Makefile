@@ -85,7 +85,7 @@ ifdef MINUTES
 export SIMULATION_MINUTES := $(MINUTES)
 endif
 export KEELSON_FOCUS = $(value FOCUS)
-export KEELSON_FILTER = $(FILTER)
+export KEELSON_FILTER = $(value FILTER)
 
 test: python
 	@$(RUNNER) test
