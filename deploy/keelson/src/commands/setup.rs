@@ -18,6 +18,7 @@ use crate::node::maintenance::{self, Urgency};
 use crate::node::node_list::NodeList;
 use crate::node::node_list::{sync_node_list, sync_node_list_or_warn};
 use crate::node::token_join::JoiningNode;
+use crate::node::units::PausedUnit;
 use crate::node::{
     CLUSTER_DIR, agent, bootstrap, files, gateway, install, node_volumes, overlap, preflight, renewal, units,
 };
@@ -194,14 +195,13 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
         revision,
         ..node_list.add(&name, address, true)?
     };
-    let _agent = agent::pause();
     let start = || install_bundle(&bundle, arguments.without_gateway);
-    if may_create {
-        bootstrap::permit_during(start)?;
+    let _agent = if may_create {
+        bootstrap::permit_during(start)?
     } else {
         output::line("/var/lib/kube-apiserver has no data; waiting to copy it from the other control plane nodes");
-        start()?;
-    }
+        start()?
+    };
     if let Some(revision) = &bundle.revision {
         block_on(init_config::finish(&node_list.api()?, revision, &wanted))??;
     }
@@ -261,7 +261,8 @@ pub fn join(arguments: JoinArguments) -> Result<()> {
         if let Some(revision) = &bundle.revision {
             overlap::check(&revision.config, Some(bundle.machine.address))?;
         }
-        return install_joined(&bundle, arguments.without_gateway);
+        let _agent = install_bundle(&bundle, arguments.without_gateway)?;
+        return agent::enable();
     };
     preflight::check(arguments.control_plane)?;
     let newcomer = JoiningNode {
@@ -273,7 +274,8 @@ pub fn join(arguments: JoinArguments) -> Result<()> {
         control_plane: arguments.control_plane,
     };
     let bundle = block_on(newcomer.join())??;
-    install_joined(&bundle, arguments.without_gateway)?;
+    let _agent = install_bundle(&bundle, arguments.without_gateway)?;
+    agent::enable()?;
     if bundle.machine.raft_peers.len() == 1 {
         output::note(TWO_CONTROL_PLANES_WARNING);
     }
@@ -426,13 +428,7 @@ fn rejoin_commands(machine: &NodeDescription) -> String {
     )
 }
 
-fn install_joined(bundle: &JoinBundle, without_gateway: bool) -> Result<()> {
-    let _agent = agent::pause();
-    install_bundle(bundle, without_gateway)?;
-    agent::enable()
-}
-
-fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<()> {
+fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<PausedUnit> {
     let is_off = bundle
         .revision
         .as_ref()
@@ -441,10 +437,10 @@ fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<()> {
         files::remember_no_gateway(true)?;
     }
     let gateway = gateway::GatewayAction::detect(without_gateway || is_off);
-    block_on(install::install(bundle, gateway))??;
+    let agent = block_on(install::install(bundle, gateway))??;
     if bundle.machine.raft_id.is_some() {
         super::manifests::enable()?;
     }
     output::note(format_args!("{} is running", bundle.machine.name));
-    Ok(())
+    Ok(agent)
 }

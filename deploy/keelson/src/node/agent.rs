@@ -44,8 +44,8 @@ pub fn enable() -> Result<()> {
 }
 
 /// Keeps the agent from changing files during a setup.
-pub fn pause() -> PausedUnit {
-    PausedUnit::new(UNIT)
+pub fn pause() -> Result<PausedUnit> {
+    PausedUnit::stop(UNIT)
 }
 
 /// Prints the agent's problem, if any, and returns the number of problems.

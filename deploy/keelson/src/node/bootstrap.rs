@@ -27,9 +27,10 @@ pub fn is_data_missing() -> bool {
 }
 
 /// Lets the API server that `start` starts create a cluster, and no later one.
-pub fn permit_during(start: impl FnOnce() -> Result<()>) -> Result<()> {
+pub fn permit_during<T>(start: impl FnOnce() -> Result<T>) -> Result<T> {
     let request = format!("{STORE_DIR}/{REQUEST_FILE}");
     pki::write_private(Path::new(&request), b"")?;
     let started = start();
-    started.and(super::files::write_file(&request, None, true))
+    let removed = super::files::write_file(&request, None, true);
+    started.and_then(|result| removed.map(|()| result))
 }

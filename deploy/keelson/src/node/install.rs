@@ -8,7 +8,8 @@ use anyhow::{Context, Result, ensure};
 
 use super::bundle::{JoinBundle, NodeDescription};
 use super::gateway::{self, GATEWAY, GatewayAction};
-use super::{containerd, credentials, files, host_state, preflight, renewal, units};
+use super::units::PausedUnit;
+use super::{agent, containerd, credentials, files, host_state, preflight, renewal, units};
 pub use crate::config::daemons::UNITS;
 use crate::system::{host, output};
 
@@ -24,11 +25,12 @@ const SYSTEM_BIN_DIRS: [&str; 2] = ["/usr/bin", "/usr/local/bin"];
 const UNIT_BIN_PREFIX: &str = "/usr/bin/";
 
 /// Installs the bundle on this host and starts its daemons. Idempotent, and preserves the operator's configuration
-/// changes. The caller pauses the configuration agent.
-pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> {
+/// changes. The configuration agent stays stopped while the caller holds the result.
+pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<PausedUnit> {
     let machine = &bundle.machine;
     preflight::check_address(machine.address)?;
     check_encryption_key(bundle, Path::new("/"))?;
+    let agent = agent::pause()?;
     let programs = install_daemons(&daemons(machine))?;
     let cgroups = files::host_environment().cgroup_driver;
     install_files(bundle)?;
@@ -38,7 +40,7 @@ pub async fn install(bundle: &JoinBundle, gateway: GatewayAction) -> Result<()> 
     gateway.apply();
     renewal::TIMER.enable()?;
     report_firewalls(&programs);
-    Ok(())
+    Ok(agent)
 }
 
 /// Writes the daemons' users, credentials and settings, and starts nothing.

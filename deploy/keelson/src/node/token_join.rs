@@ -150,7 +150,7 @@ async fn request_client_certificate(api: &ApiClient, name: &str, own: Option<&st
     output::line(
         "stopping the kubelet: this node can rejoin after 40 seconds without a heartbeat; its pods keep running",
     );
-    let _kubelet = PausedUnit::new("kubelet");
+    let _kubelet = PausedUnit::stop("kubelet")?;
     csr::request_node_client_certificate(api, name).await
 }
 

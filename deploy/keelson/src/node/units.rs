@@ -113,12 +113,16 @@ pub struct PausedUnit(Option<&'static str>);
 
 impl PausedUnit {
     /// Stops the unit, if it exists.
-    pub fn new(unit: &'static str) -> Self {
-        let state = host::run("systemctl", &["show", "--value", "--property=ActiveState", unit]);
+    pub fn stop(unit: &'static str) -> Result<Self> {
+        let state = host::run("systemctl", &["show", "--property=LoadState,ActiveState", unit])?;
         // A daemon that cannot reach the API server is still activating.
-        let was_running = state.is_ok_and(|state| matches!(state.trim(), "active" | "activating" | "reloading"));
-        let _ = host::run("systemctl", &["stop", unit]);
-        Self(was_running.then_some(unit))
+        let running = ["ActiveState=active", "ActiveState=activating", "ActiveState=reloading"];
+        let was_running = state.lines().any(|line| running.contains(&line));
+        let paused = Self(was_running.then_some(unit));
+        if was_running || state.contains("LoadState=loaded") {
+            host::run("systemctl", &["stop", unit])?;
+        }
+        Ok(paused)
     }
 
     pub fn keep_stopped(mut self) {

@@ -24,6 +24,7 @@ use super::{retention, schedule};
 use crate::commands::member::MembershipClient;
 use crate::commands::{manifests, setup};
 use crate::node::host_state::{self, RESTORE_FILE, STORE_DIR};
+use crate::node::units::PausedUnit;
 use crate::node::{self, NodeList, STORE_PARTS};
 use crate::pki;
 use crate::system::{host, output};
@@ -170,14 +171,16 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
     ));
     // Write the snapshot, which may run out of disk space, before stopping anything.
     write_snapshot(&store, path, arguments, &contents)?;
+    // The agent would write into the directories that are being replaced.
+    let mut stopped = vec![node::agent::pause()?];
+    for unit in CONTROL_PLANE_UNITS {
+        stopped.push(PausedUnit::stop(unit)?);
+    }
     let is_paused = arguments.replace
         && files == RestoreMode::Complete
         && manifests::pause_if_changed(|path| Some(&*kept.get(path.strip_prefix(root).ok()?)?.content))?;
-    // The agent would write into the directories that are being replaced.
-    let agent = node::agent::pause();
-    stop_control_plane()?;
-    // From here on, it could restart a daemon on half of the files.
-    agent.keep_stopped();
+    // After a failure from here on, they would start with half of the files.
+    stopped.into_iter().for_each(PausedUnit::keep_stopped);
     let aside = format!("replaced-{}", retention::timestamp(now));
     let mut moved = move_store_aside(&store, &aside)?;
     if files == RestoreMode::Replace {
@@ -339,16 +342,6 @@ fn write_snapshot(store: &Path, backup: &Path, arguments: &RestoreArguments, con
         let _ = fs::remove_file(&path);
     }
     written
-}
-
-/// Stops the control plane daemons, if installed.
-fn stop_control_plane() -> Result<()> {
-    let has_unit = |unit: &&str| host::run("systemctl", &["cat", unit]).is_ok();
-    let units: Vec<_> = CONTROL_PLANE_UNITS.into_iter().filter(has_unit).collect();
-    if units.is_empty() {
-        return Ok(());
-    }
-    host::run("systemctl", &[&["stop"], units.as_slice()].concat()).map(drop)
 }
 
 /// Moves the store's data into a subdirectory, since the store may be on its own disk. Returns that directory if
