@@ -177,6 +177,12 @@ impl Cluster {
         Kubectl::new(self.kubectl.clone(), self.dir().join("pki/admin.kubeconfig"))
     }
 
+    /// The first address in the node's status.
+    pub fn node_address(&self, node: &str) -> String {
+        let template = "jsonpath={.status.addresses[0].address}";
+        self.kubectl().run(&format!("get node {node} -o {template}"))
+    }
+
     /// The PID of a running daemon, such as `kubelet` of `node-1`.
     pub fn pid(&self, node: &str, daemon: &str) -> u32 {
         let file = self

@@ -31,9 +31,7 @@ impl UpstreamKubelet {
         let wanted = hierarchies.filter(|entry| entry.path().join("cgroup.procs").exists());
         let mut cgroups: Vec<PathBuf> = wanted.map(|entry| entry.path().join(&root)).collect();
         cgroups.retain(|path| !path.exists() && std::fs::create_dir_all(path).is_ok());
-        let address = cluster
-            .kubectl()
-            .run(&format!("get node {node} -o jsonpath={{.status.addresses[0].address}}"));
+        let address = cluster.node_address(node);
         let kubeconfig = cluster.dir().join("pki").join(node).join("kubelet.kubeconfig");
         let log = std::fs::File::create(directory.join("log/upstream-kubelet.log")).expect("a log");
         let kubelet = cluster

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use http::Method;
 use integration_tests::{Cluster, is_built};
 use tokio::runtime::Runtime;
 
-use crate::load::BenchRequest;
+use crate::node::{NodeFixture, PODS};
 use crate::report::{self, BenchmarkResult, Measurement};
-use crate::{FILL_TIME_LIMIT, POD_COUNT, node, process, requests};
+use crate::{FILL_TIME_LIMIT, POD_COUNT, process, requests};
 
 const DAEMONS: [&str; 6] = [
     "kube-apiserver",
@@ -32,7 +31,8 @@ pub fn measure(runtime: &Runtime) -> Result<()> {
         ));
         return Ok(());
     }
-    let cluster = Cluster::start(1, 1);
+    let node = runtime.block_on(NodeFixture::start())?;
+    let cluster = &node.cluster;
     std::thread::sleep(SETTLE_TIME);
     let cpu = || -> Result<Duration> {
         DAEMONS
@@ -51,13 +51,13 @@ pub fn measure(runtime: &Runtime) -> Result<()> {
             None,
         )],
     });
-    memory(&cluster, "idle", "PSS 70 s after `keelson local up --nodes 1`")?;
-    runtime.block_on(fill(&cluster))?;
+    memory(cluster, "idle", "PSS 70 s after `keelson local up --nodes 1`")?;
+    runtime.block_on(fill(&node))?;
     std::thread::sleep(SETTLE_TIME);
     let method = format!(
         "PSS 10 s after the creation of {POD_COUNT} pods with a scheduling gate, which are cached but never run"
     );
-    memory(&cluster, "loaded", &method)
+    memory(cluster, "loaded", &method)
 }
 
 fn memory(cluster: &Cluster, state: &str, method: &str) -> Result<()> {
@@ -77,23 +77,9 @@ fn memory(cluster: &Cluster, state: &str, method: &str) -> Result<()> {
     Ok(())
 }
 
-async fn fill(cluster: &Cluster) -> Result<()> {
-    let connection = node::connect(cluster).await?;
-    let create = async |worker: usize| -> Result<()> {
-        for number in (worker..POD_COUNT).step_by(32) {
-            let body = requests::pod(&format!("bench-{number}"), true);
-            let call = BenchRequest::json(Method::POST, "/api/v1/namespaces/default/pods", body);
-            let (status, response) = connection.call(call).await?;
-            anyhow::ensure!(
-                status.is_success(),
-                "POST of a pod: {status} {}",
-                String::from_utf8_lossy(&response)
-            );
-        }
-        Ok(())
-    };
-    tokio::time::timeout(FILL_TIME_LIMIT, process::all((0..32).map(create)))
+async fn fill(node: &NodeFixture) -> Result<()> {
+    let pod = |number| serde_json::from_slice(&requests::pod(&format!("bench-{number}"), true)).expect("JSON");
+    tokio::time::timeout(FILL_TIME_LIMIT, node.create_many(PODS, POD_COUNT, pod))
         .await
-        .context("the creation of the pods takes too long")??;
-    Ok(())
+        .context("the creation of the pods takes too long")?
 }

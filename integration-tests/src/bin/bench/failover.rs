@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use integration_tests::{Cluster, eventually, poll, within};
 
-use crate::replacements::{Replacements, node_address, upstream_line};
+use crate::replacements::{Replacements, upstream_line};
 use crate::report::{self, BenchmarkResult, Measurement};
 use crate::server::Implementation;
 use crate::service_client;
@@ -86,7 +86,7 @@ pub fn measure() -> Result<()> {
 fn raft_leader(cluster: &Cluster) -> &'static str {
     poll("a Raft leader", || {
         let leads = |node: &&str| {
-            let server = node_address(cluster, node);
+            let server = cluster.node_address(node);
             let metrics = cluster
                 .kubectl()
                 .run(&format!("--server=https://{server}:6443 get --raw /metrics"));
@@ -175,7 +175,7 @@ fn fail_node(implementation: Implementation, victim: Victim) -> Result<Outage> {
 
     let wait_for_replacement = format!(
         "--server=https://{}:6443 wait pod --field-selector=spec.nodeName={spare} --for=condition=Ready --timeout=5s",
-        node_address(&cluster, spare)
+        cluster.node_address(spare)
     );
     let failed = if victim == Victim::Leader { leader } else { WORKER };
     cluster

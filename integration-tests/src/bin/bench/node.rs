@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::connection::{ApiConnection, ClientCredentials};
 use crate::load::BenchRequest;
 use crate::process;
-use crate::replacements::{Replacements, node_address, upstream_line};
+use crate::replacements::{Replacements, upstream_line};
 use crate::server::Implementation;
 
 pub const NODE: &str = "node-1";
@@ -84,7 +84,7 @@ impl NodeFixture {
     }
 
     pub fn address(&self) -> Result<Ipv4Addr> {
-        Ok(node_address(&self.cluster, NODE).parse()?)
+        Ok(self.cluster.node_address(NODE).parse()?)
     }
 
     pub fn runtime_pid(&self) -> u32 {
@@ -113,7 +113,7 @@ impl NodeFixture {
     }
 }
 
-pub async fn connect(cluster: &Cluster) -> Result<ApiConnection> {
+async fn connect(cluster: &Cluster) -> Result<ApiConnection> {
     let pki = cluster.dir().join("pki");
     let config: Value = serde_json::from_slice(&std::fs::read(pki.join("admin.kubeconfig"))?)?;
     let server = config["clusters"][0]["cluster"]["server"].as_str().unwrap_or_default();

@@ -33,18 +33,13 @@ impl Replacements {
     }
 }
 
-pub fn node_address(cluster: &Cluster, node: &str) -> String {
-    let template = "jsonpath={.status.addresses[0].address}";
-    cluster.kubectl().run(&format!("get node {node} -o {template}"))
-}
-
 /// Upstream's daemon with its default timers, on the API server of its own node as with kubeadm.
 pub fn upstream_line(cluster: &Cluster, node: &str, daemon: &str) -> Vec<String> {
     let kubeconfig = cluster.dir().join("pki/emergency.kubeconfig");
     let mut line = vec![
         Implementation::Upstream.program(daemon).display().to_string(),
         format!("--kubeconfig={}", kubeconfig.display()),
-        format!("--master=https://{}:6443", node_address(cluster, node)),
+        format!("--master=https://{}:6443", cluster.node_address(node)),
     ];
     if daemon == "kube-proxy" {
         let flags = [
