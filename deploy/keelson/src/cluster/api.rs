@@ -19,9 +19,10 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 
+use super::reloading::{ConfigSource, ReloadingTransport};
 use super::restart_wait::{RestartWait, WaitState};
 pub use super::transport::Body;
-use super::transport::{HttpClient, Transport, http_client};
+use super::transport::Route;
 use crate::system::output;
 
 pub const JSON: &str = "application/json";
@@ -70,15 +71,14 @@ pub fn status_code(error: &anyhow::Error) -> Option<u16> {
 }
 
 /// A client that tries each server in turn until one responds. Each request opens a new connection, because `keelson`
-/// restarts daemons between requests.
+/// restarts daemons between requests. Certificates that come from files are read again when they stop working.
 #[derive(Clone)]
 pub struct ApiClient {
     servers: Vec<String>,
     /// The path in the kubeconfig's server URL, as with an authenticating proxy.
     prefix: String,
-    transport: Arc<Transport>,
-    http: HttpClient,
-    sends_token: bool,
+    transport: Arc<ReloadingTransport>,
+    route: Route,
     /// Set if the client waits for restarts.
     restart_wait: Option<Arc<RestartWait>>,
     pub limits: ResponseLimits,
@@ -89,31 +89,21 @@ pub struct ApiClient {
 impl ApiClient {
     /// `servers` are `host:port` addresses whose certificates are signed by `authority` (PEM).
     pub fn new(servers: Vec<String>, authority: &str, caller: &ApiCredentials<'_>) -> Result<Self> {
-        let mut config = kube::Config::new(Uri::default());
-        let roots = CertificateDer::pem_slice_iter(authority.as_bytes()).map(|root| Ok(root?.to_vec()));
-        config.root_cert = Some(roots.collect::<Result<_>>().context("invalid CA certificate")?);
-        match *caller {
-            ApiCredentials::Certificate(certificate, key) => {
-                config.auth_info.client_certificate_data = Some(STANDARD.encode(certificate));
-                config.auth_info.client_key_data = Some(STANDARD.encode(key).into());
-            }
-            ApiCredentials::Token(token) => config.auth_info.token = Some(token.into()),
-        }
-        Self::from_config(servers, config)
+        Self::from_config(servers, client_config(authority, caller)?, None)
     }
 
     /// Verifies the servers' certificates for this name, instead of for their addresses.
     pub fn with_server_name(self, name: &str) -> Result<Self> {
-        let mut config = self.transport.config.clone();
+        let mut config = self.transport.current().config.clone();
         config.tls_server_name = Some(name.to_owned());
-        Self::from_config(self.servers, config)
+        Self::from_config(self.servers, config, self.transport.source.clone())
     }
 
     /// A client without credentials that skips certificate verification. The caller must verify the responses.
     pub fn unverified(server: &str) -> Result<Self> {
         let mut config = kube::Config::new(Uri::default());
         config.accept_invalid_certs = true;
-        Self::from_config(vec![server.to_owned()], config)
+        Self::from_config(vec![server.to_owned()], config, None)
     }
 
     /// Uses the current context of a kubeconfig.
@@ -121,18 +111,12 @@ impl ApiClient {
         super::kubeconfig::load(&[path.to_owned()], None)
     }
 
-    pub(super) fn from_config(servers: Vec<String>, mut config: kube::Config) -> Result<Self> {
-        if config.accept_invalid_certs {
-            // kube would load the system's CAs, and fail on a host that has none.
-            config.root_cert = Some(Vec::new());
-        }
-        let transport = Transport::new(config.clone())?;
+    pub(super) fn from_config(servers: Vec<String>, config: kube::Config, source: Option<ConfigSource>) -> Result<Self> {
         Ok(Self {
             servers,
             prefix: config.cluster_url.path().trim_end_matches('/').to_owned(),
-            http: http_client(&transport.api_servers, 0),
-            transport: Arc::new(transport),
-            sends_token: true,
+            transport: Arc::new(ReloadingTransport::new(config.clone(), source)?),
+            route: Route::ApiServers,
             restart_wait: None,
             limits: FAILOVER_LIMITS,
             namespace: Some(config.default_namespace)
@@ -147,30 +131,16 @@ impl ApiClient {
 
     /// Uses the administrator credentials in `directory`.
     pub fn administrator(servers: Vec<String>, directory: &Path) -> Result<Self> {
-        let read = |name: &str| {
-            let path = directory.join(name);
-            std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
-        };
-        // Prefer the emergency credentials, which still work if the administrators' permissions were removed.
-        let files = ["emergency", "admin"]
-            .into_iter()
-            .find(|file| directory.join(file).with_extension("crt").exists());
-        let file = files.unwrap_or("admin");
-        let certificate = read(&format!("{file}.crt"))?;
-        let key = read(&format!("{file}.key"))?;
-        Self::new(
-            servers,
-            &read("ca.crt")?,
-            &ApiCredentials::Certificate(&certificate, &key),
-        )
+        let directory = directory.to_owned();
+        let source = move || administrator_config(&directory);
+        Self::from_config(servers, source()?, Some(Arc::new(source)))
     }
 
     /// The same certificate for a single server, which may be any daemon. It gets no token, which a compromised node
     /// could use itself.
     pub fn at_daemon(&self, server: impl ToString) -> Self {
         Self {
-            http: http_client(&self.transport.daemons, 0),
-            sends_token: false,
+            route: Route::Daemons,
             prefix: String::new(),
             ..self.at(server)
         }
@@ -183,7 +153,10 @@ impl ApiClient {
             match server.read(probe_path).await {
                 Ok(_) => {
                     return Ok(Self {
-                        http: http_client(&self.transport.api_servers, 8),
+                        route: match self.route {
+                            Route::Daemons => Route::Daemons,
+                            _ => Route::PinnedApiServer,
+                        },
                         limits: PINNED_LIMITS,
                         ..server
                     });
@@ -354,26 +327,35 @@ impl ApiClient {
 
     /// Proxies a request as this client's user. Its body can be sent only once, so the server is chosen beforehand.
     pub async fn forward(&self, mut request: Request<Body>) -> Result<Response<Incoming>> {
-        let connect = |server| self.with_timeout(async move { Ok((server, self.transport.connect(server).await?)) });
-        let (server, mut sender) = self.on_any_server(connect).await?;
+        let connect = |server| {
+            self.with_timeout(async move {
+                let transport = self.transport.current();
+                Ok((server, transport.connect(server).await?, transport))
+            })
+        };
+        let (server, mut sender, transport) = self.on_any_server(connect).await?;
         *request.uri_mut() = format!("{}{}", self.prefix, request.uri()).parse()?;
         request.headers_mut().insert(hyper::header::HOST, server.parse()?);
         request.headers_mut().extend(self.credential_headers().await?);
-        Ok(sender.send_request(request).await?)
+        let response = sender.send_request(request).await;
+        if !response.as_ref().is_ok_and(|response| response.status() != 401) {
+            // For the next request.
+            self.transport.reload(&transport);
+        }
+        Ok(response?)
     }
 
     async fn credential_headers(&self) -> Result<HeaderMap> {
-        if self.sends_token {
-            self.transport.credential_headers().await
-        } else {
-            Ok(HeaderMap::new())
+        match self.route {
+            Route::Daemons => Ok(HeaderMap::new()),
+            _ => self.transport.current().credential_headers().await,
         }
     }
 
     async fn start(&self, server: &str, mut request: Request<Body>, headers: &HeaderMap) -> Result<Response<Incoming>> {
         *request.uri_mut() = format!("https://{server}{}{}", self.prefix, request.uri()).parse()?;
         request.headers_mut().extend(headers.clone());
-        Ok(self.http.request(request).await?)
+        Ok(self.transport.current().http(self.route).request(request).await?)
     }
 
     pub(super) async fn read_body(&self, response: Response<Incoming>) -> Result<Bytes> {
@@ -423,7 +405,12 @@ impl ApiClient {
     ) -> Result<T> {
         let mut last = anyhow!("no API server address is configured");
         for server in &self.servers {
-            last = match attempt(server).await {
+            let transport = self.transport.current();
+            let mut outcome = attempt(server).await;
+            if outcome.as_ref().is_err_and(is_authentication_failure) && self.transport.reload(&transport) {
+                outcome = attempt(server).await;
+            }
+            last = match outcome {
                 Err(error) if status_code(&error) == Some(503) => error,
                 Err(error) if status_code(&error).is_none() => {
                     let advice = certificate_advice(&error);
@@ -434,6 +421,42 @@ impl ApiClient {
         }
         Err(last)
     }
+}
+
+fn client_config(authority: &str, caller: &ApiCredentials<'_>) -> Result<kube::Config> {
+    let mut config = kube::Config::new(Uri::default());
+    let roots = CertificateDer::pem_slice_iter(authority.as_bytes()).map(|root| Ok(root?.to_vec()));
+    config.root_cert = Some(roots.collect::<Result<_>>().context("invalid CA certificate")?);
+    match *caller {
+        ApiCredentials::Certificate(certificate, key) => {
+            config.auth_info.client_certificate_data = Some(STANDARD.encode(certificate));
+            config.auth_info.client_key_data = Some(STANDARD.encode(key).into());
+        }
+        ApiCredentials::Token(token) => config.auth_info.token = Some(token.into()),
+    }
+    Ok(config)
+}
+
+fn administrator_config(directory: &Path) -> Result<kube::Config> {
+    let read = |name: &str| {
+        let path = directory.join(name);
+        std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+    };
+    // Prefer the emergency credentials, which still work if the administrators' permissions were removed.
+    let has_emergency = directory.join("emergency.crt").exists();
+    let file = if has_emergency { "emergency" } else { "admin" };
+    let certificate = read(&format!("{file}.crt"))?;
+    let key = read(&format!("{file}.key"))?;
+    client_config(&read("ca.crt")?, &ApiCredentials::Certificate(&certificate, &key))
+}
+
+/// One side has rejected the other's credentials, so the request was not carried out.
+fn is_authentication_failure(error: &anyhow::Error) -> bool {
+    status_code(error) == Some(401)
+        || matches!(
+            tls_error(error),
+            Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_))
+        )
 }
 
 /// After these errors, the request was not carried out, so any request can be repeated.

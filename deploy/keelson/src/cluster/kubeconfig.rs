@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use daemon::config::{ConfigError, load_value};
@@ -47,8 +48,26 @@ fn default_paths() -> Vec<PathBuf> {
     ]
 }
 
-/// The first entry of a name wins, and missing files are skipped unless all are missing.
+struct SelectedContext {
+    name: String,
+    servers: Vec<String>,
+    config: Config,
+}
+
 pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<ApiClient> {
+    let SelectedContext { name, servers, config } = read(paths, context)?;
+    let own_paths = paths.to_vec();
+    // By name, because `kubectl config use-context` must not affect a running command.
+    let source = move || Ok(read(&own_paths, Some(&name))?.config);
+    ApiClient::from_config(servers, config, Some(Arc::new(source))).with_context(|| list(paths))
+}
+
+fn list(paths: &[PathBuf]) -> String {
+    Vec::from_iter(paths.iter().map(|path| path.to_string_lossy())).join(", ")
+}
+
+/// The first entry of a name wins, and missing files are skipped unless all are missing.
+fn read(paths: &[PathBuf], context: Option<&str>) -> Result<SelectedContext> {
     let has_file = paths.iter().any(|path| path.exists());
     let mut files = Vec::new();
     for path in paths {
@@ -63,8 +82,7 @@ pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<ApiClient
             document => files.push((path.as_path(), document?)),
         }
     }
-    let names = Vec::from_iter(paths.iter().map(|path| path.to_string_lossy()));
-    select_context(&files, context).with_context(|| names.join(", "))
+    select_context(&files, context).with_context(|| list(paths))
 }
 
 /// Parses only this entry. kube's own reader fails on unused entries and wrapped Base64, which kubectl accepts, and
@@ -95,7 +113,7 @@ fn normalize(section: &mut Value, directory: &Path) {
     }
 }
 
-fn select_context(files: &[(&Path, Value)], name: Option<&str>) -> Result<ApiClient> {
+fn select_context(files: &[(&Path, Value)], name: Option<&str>) -> Result<SelectedContext> {
     let current = files
         .iter()
         .filter_map(|(_, document)| document["current-context"].as_str());
@@ -142,7 +160,7 @@ fn select_context(files: &[(&Path, Value)], name: Option<&str>) -> Result<ApiCli
     if let Some(cluster) = config.auth_info.exec.as_mut().and_then(|exec| exec.cluster.as_mut()) {
         cluster.proxy_url = None;
     }
-    ApiClient::from_config(servers, config)
+    Ok(SelectedContext { name: name.to_owned(), servers, config })
 }
 
 fn address(url: &str) -> Option<String> {
@@ -168,8 +186,8 @@ mod tests {
         let cluster = json!({"server": "https://a.example/", "insecure-skip-tls-verify": true});
         let second = json!({"current-context": "good", "clusters": [{"name": "c", "cluster": cluster}]});
         let files = [(Path::new("a"), first), (Path::new("b"), second)];
-        let api = select_context(&files, None).unwrap();
-        assert_eq!([&api.servers()[0], &api.namespace], ["a.example:443", "shop"]);
+        let SelectedContext { servers, config, .. } = select_context(&files, None).unwrap();
+        assert_eq!([&servers[0], &config.default_namespace], ["a.example:443", "shop"]);
         let error = select_context(&files, Some("bad")).err().unwrap();
         assert_eq!(format!("{error:#}"), "context \"bad\": missing field `cluster`");
     }

@@ -28,11 +28,6 @@ pub const HELD_VARIABLE: &str = "KEELSON_ROLLOUT_LEASE_HELD";
 #[error("{0} is changing the cluster; wait until it ends")]
 pub struct LeaseHeld(String);
 
-/// Makes a client for each use, because a CA rotation replaces the credentials while it holds the Lease.
-pub trait Connect: Fn() -> Result<ApiClient> + Send + 'static {}
-
-impl<F: Fn() -> Result<ApiClient> + Send + 'static> Connect for F {}
-
 /// Renewed until it is dropped.
 pub struct RolloutLease {
     stop: mpsc::Sender<()>,
@@ -52,26 +47,26 @@ pub fn is_held_by_caller() -> bool {
 }
 
 impl RolloutLease {
-    pub fn acquire(connect: impl Connect, command: &str) -> Result<Self> {
-        Self::acquire_within(connect, command, Duration::ZERO)
+    pub fn acquire(api: &ApiClient, command: &str) -> Result<Self> {
+        Self::acquire_within(api, command, Duration::ZERO)
     }
 
     /// Waits up to `timeout` for a running command to end.
-    pub fn acquire_within(connect: impl Connect, command: &str, timeout: Duration) -> Result<Self> {
-        Self::acquire_for(connect, &format!("`keelson {command}` of {}", operator()), timeout)
+    pub fn acquire_within(api: &ApiClient, command: &str, timeout: Duration) -> Result<Self> {
+        Self::acquire_for(api, &format!("`keelson {command}` of {}", operator()), timeout)
     }
 
-    pub fn acquire_for(connect: impl Connect, holder: &str, timeout: Duration) -> Result<Self> {
+    pub fn acquire_for(api: &ApiClient, holder: &str, timeout: Duration) -> Result<Self> {
         let boot = boot_prefix()?;
         let process = format!("{boot}{}", std::process::id());
         let deadline = Instant::now() + timeout;
         loop {
-            let previous = block_on(wait_until_free(&connect, &boot, deadline))??;
+            let previous = block_on(wait_until_free(api, &boot, deadline))??;
             let lease = json!({
                 "metadata": {"name": NAME, "annotations": {PROCESS_ANNOTATION: process}},
                 "spec": {"holderIdentity": holder, "leaseDurationSeconds": DURATION.as_secs(), "acquireTime": now(), "renewTime": now()},
             });
-            let take = async || match write(&connect()?, &previous, lease.clone()).await {
+            let take = async || match write(api, &previous, lease.clone()).await {
                 Err(error) if status_code(&error) == Some(409) => Ok(false),
                 written => written.map(|()| true),
             };
@@ -83,8 +78,9 @@ impl RolloutLease {
             ensure!(Instant::now() < deadline, LeaseHeld("another command".into()));
         }
         let (stop, stopped) = mpsc::channel();
+        let api = api.clone();
         let renewer = thread::spawn(move || {
-            let update = |spec| block_on(update_own(&connect()?, &process, spec))?;
+            let update = |spec| block_on(update_own(&api, &process, spec))?;
             // Errors are expected while an API server restarts, and an unreleased Lease expires.
             while stopped.recv_timeout(RENEW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 if let Ok(false) = update(json!({"renewTime": now()})) {
@@ -126,8 +122,7 @@ async fn read(api: &ApiClient) -> Result<Value> {
 
 /// Whether a command is renewing the Lease. If its holder has died on another host, that takes the Lease's duration.
 pub async fn is_in_use(api: &ApiClient) -> Result<bool> {
-    let api = api.clone();
-    match wait_until_free(&move || Ok(api.clone()), &boot_prefix()?, Instant::now()).await {
+    match wait_until_free(api, &boot_prefix()?, Instant::now()).await {
         Ok(_) => Ok(false),
         Err(error) if error.is::<LeaseHeld>() => Ok(true),
         Err(error) => Err(error),
@@ -159,9 +154,8 @@ async fn update_own(api: &ApiClient, process: &str, spec: Value) -> Result<bool>
 }
 
 /// Looks for a renewal instead of comparing timestamps, because the hosts' clocks may differ.
-async fn wait_until_free(connect: &impl Connect, own_boot: &str, deadline: Instant) -> Result<Value> {
-    let api = connect()?;
-    let mut lease = retry(OUTAGE_TIMEOUT.min(deadline - Instant::now()), async || read(&api).await).await?;
+async fn wait_until_free(api: &ApiClient, own_boot: &str, deadline: Instant) -> Result<Value> {
+    let mut lease = retry(OUTAGE_TIMEOUT.min(deadline - Instant::now()), async || read(api).await).await?;
     // Without the time of outages, in which the holder cannot renew.
     let mut unchanged_for = Duration::ZERO;
     let mut announced = None;
@@ -177,7 +171,7 @@ async fn wait_until_free(connect: &impl Connect, own_boot: &str, deadline: Insta
         }
         tokio::time::sleep(RENEW_INTERVAL).await;
         unchanged_for += RENEW_INTERVAL;
-        let current = retry(OUTAGE_TIMEOUT, async || read(&connect()?).await).await?;
+        let current = retry(OUTAGE_TIMEOUT, async || read(api).await).await?;
         if current["spec"] != lease["spec"] && running_holder(&current, own_boot).is_some() {
             ensure!(Instant::now() < deadline, LeaseHeld(holder));
             unchanged_for = Duration::ZERO;

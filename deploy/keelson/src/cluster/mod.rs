@@ -14,6 +14,7 @@ pub mod lease;
 pub mod load_balancing;
 pub mod nodes;
 pub mod reboot_mark;
+mod reloading;
 pub mod removal;
 mod restart_wait;
 pub mod rollout;

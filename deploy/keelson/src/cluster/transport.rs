@@ -29,19 +29,36 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub type Body = BoxBody<Bytes, hyper::Error>;
-pub type HttpClient = Client<HttpsConnector<HttpConnector>, Body>;
+type HttpClient = Client<HttpsConnector<HttpConnector>, Body>;
+
+/// Whom a client talks to, and how.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    /// A new connection for each request.
+    ApiServers,
+    /// Connections are reused.
+    PinnedApiServer,
+    /// Any daemon of the cluster, with a new connection for each request.
+    Daemons,
+}
 
 pub struct Transport {
-    pub api_servers: HttpsConnector<HttpConnector>,
-    /// Accepts any daemon of the cluster.
-    pub daemons: HttpsConnector<HttpConnector>,
+    connector: HttpsConnector<HttpConnector>,
+    api_servers: HttpClient,
+    pinned_api_server: HttpClient,
+    daemons: HttpClient,
     pub config: kube::Config,
     authorization: Option<AuthLayer>,
     impersonation: ExtraHeadersLayer,
 }
 
 impl Transport {
-    pub fn new(mut config: kube::Config) -> Result<Self> {
+    pub fn new(original: kube::Config) -> Result<Self> {
+        let mut config = original.clone();
+        if config.accept_invalid_certs {
+            // kube would load the system's CAs, and fail on a host that has none.
+            config.root_cert = Some(Vec::new());
+        }
         let authorization = config
             .auth_layer()
             .map_err(|error| describe_auth_error(error, &config))?;
@@ -67,19 +84,30 @@ impl Transport {
             .map(ServerName::try_from)
             .transpose()
             .context("tls-server-name")?;
+        let server_connector = connector(server_tls, server_name);
         Ok(Self {
-            api_servers: connector(server_tls, server_name),
-            daemons: connector(daemon_tls, None),
+            api_servers: http_client(&server_connector, 0),
+            pinned_api_server: http_client(&server_connector, 8),
+            daemons: http_client(&connector(daemon_tls, None), 0),
+            connector: server_connector,
             authorization,
             impersonation: config.extra_headers_layer()?,
-            config,
+            config: original,
         })
+    }
+
+    pub fn http(&self, route: Route) -> &HttpClient {
+        match route {
+            Route::ApiServers => &self.api_servers,
+            Route::PinnedApiServer => &self.pinned_api_server,
+            Route::Daemons => &self.daemons,
+        }
     }
 
     /// A connection to an API server for one request, which may upgrade it.
     pub async fn connect(&self, server: &str) -> Result<http1::SendRequest<Body>> {
         let stream = self
-            .api_servers
+            .connector
             .clone()
             .oneshot(format!("https://{server}").parse()?)
             .await;
@@ -148,7 +176,7 @@ fn connector(tls: ClientConfig, server_name: Option<ServerName<'static>>) -> Htt
     builder.enable_http1().wrap_connector(tcp)
 }
 
-pub fn http_client(connector: &HttpsConnector<HttpConnector>, idle_connections: usize) -> HttpClient {
+fn http_client(connector: &HttpsConnector<HttpConnector>, idle_connections: usize) -> HttpClient {
     Client::builder(TokioExecutor::new())
         .pool_max_idle_per_host(idle_connections)
         .build(connector.clone())

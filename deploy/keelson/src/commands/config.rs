@@ -112,19 +112,19 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         }
         ConfigCommand::Apply { file, workloads } => {
             let file = ConfigFile::read(&file.file)?;
-            let lease = RolloutLease::acquire(|| node_list()?.api(), "config apply")?;
+            let lease = RolloutLease::acquire(&node_list()?.api()?, "config apply")?;
             Cluster::open()?.apply(file, workloads, &lease)?;
         }
         ConfigCommand::History { revision: None } => block_on(Cluster::open()?.print_history())?,
         ConfigCommand::History { revision } => print_file(&Cluster::open()?.earlier_file(*revision)?),
         ConfigCommand::Rollback { revision, workloads } => {
-            let lease = RolloutLease::acquire(|| node_list()?.api(), "config rollback")?;
+            let lease = RolloutLease::acquire(&node_list()?.api()?, "config rollback")?;
             let cluster = Cluster::open()?;
             let file = ConfigFile::parse("-".as_ref(), &cluster.earlier_file(*revision)?)?;
             cluster.apply(file, workloads, &lease)?;
         }
         ConfigCommand::Hold { holder } => {
-            let lease = RolloutLease::acquire_for(|| node_list()?.api(), holder, Duration::ZERO)?;
+            let lease = RolloutLease::acquire_for(&node_list()?.api()?, holder, Duration::ZERO)?;
             crate::fleet::remote::stay_until_released(|| lease.check())?;
         }
         ConfigCommand::Summary(FileArgument { file }) => {

@@ -67,9 +67,8 @@ pub struct RebootArguments {
 
 pub fn run(arguments: &RebootArguments) -> Result<()> {
     let api = arguments.kubeconfig.client()?;
-    let lease_api = api.clone();
     let lease = (!arguments.dry_run)
-        .then(|| RolloutLease::acquire(move || Ok(lease_api.clone()), "node reboot"))
+        .then(|| RolloutLease::acquire(&api, "node reboot"))
         .transpose()?;
     block_on(async {
         let reboot = Reboot {

@@ -51,11 +51,8 @@ pub fn begin(command: &str, urgency: Urgency, timeout: Duration) -> Result<Optio
         ));
         Ok(())
     };
-    let lease = match RolloutLease::acquire_within(
-        administrator_client,
-        command,
-        timeout.clamp(ELECTION_TIMEOUT, LEASE_TIMEOUT),
-    ) {
+    let timeout = timeout.clamp(ELECTION_TIMEOUT, LEASE_TIMEOUT);
+    let lease = match administrator_client().and_then(|api| RolloutLease::acquire_within(&api, command, timeout)) {
         Ok(lease) => Some(lease),
         Err(obstacle) => warn_or_fail(obstacle).map(|()| None)?,
     };

@@ -50,7 +50,7 @@ pub fn administrator_client() -> Result<ApiClient> {
     NodeList::load(CLUSTER_DIR.as_ref())?.api()
 }
 
-/// A client with the credentials of one of this node's daemons. They are renewed, so it must not be kept for long.
+/// A client with the credentials of one of this node's daemons.
 pub fn client_as(daemon: &str) -> Result<ApiClient> {
     ApiClient::from_kubeconfig(format!("{}/pki/{daemon}.kubeconfig", install::CONFIG_DIR).as_ref())
 }

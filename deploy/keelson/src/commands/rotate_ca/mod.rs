@@ -66,7 +66,7 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
     crate::node::install::recover_credentials()?;
     let key = ca_rotation::sealing_key(&Path::new(CONFIG_DIR).join("pki"))?;
     with_retries(connect_to_cluster)?;
-    let lease = RolloutLease::acquire(crate::node::administrator_client, "pki rotate-ca")?;
+    let lease = RolloutLease::acquire(&crate::node::administrator_client()?, "pki rotate-ca")?;
     let mut printed_stage = None;
     loop {
         lease.check()?;

@@ -123,7 +123,7 @@ fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
         output::line("warning: this node has no administrator credentials, so it cannot lock out other rollouts");
         None
     } else {
-        Some(RolloutLease::acquire(node::administrator_client, "upgrade")?)
+        Some(RolloutLease::acquire(&list.api()?, "upgrade")?)
     };
     rolling::upgrade(&hosts, &arguments.components, &arguments.workloads, &|host| {
         lease.as_ref().map_or(Ok(()), RolloutLease::check)?;
