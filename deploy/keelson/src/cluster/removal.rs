@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use serde_json::{Value, json};
 
 use super::api::{self, ApiClient};
@@ -22,26 +22,32 @@ pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration
         Err(error) if api::is_not_found(&error) => return Ok(false),
         node => node?,
     };
-    if workloads::has_condition(&node, "Ready") && !forced {
-        api.patch(&path, &json!({ "spec": { "unschedulable": true } })).await?;
-        for pod in workloads::pods_on(api, name)
-            .await?
-            .iter()
-            .filter(|pod| drain::is_evictable(pod) && workloads::controller(pod).is_none())
-        {
+    let delete = async || {
+        block_registration(api, name).await?;
+        api.delete(&path).await
+    };
+    if forced || !workloads::has_condition(&node, "Ready") {
+        return delete().await;
+    }
+    api.patch(&path, &json!({ "spec": { "unschedulable": true } })).await?;
+    let cordoned = |error: anyhow::Error, remedy: &str| anyhow!("{error:#}; {name} remains cordoned; {remedy}");
+    let force = format!("run `keelson node remove {name} --force` to remove it without waiting");
+    evict_pods(api, name, timeout)
+        .await
+        .map_err(|error| cordoned(error, &force))?;
+    delete().await.map_err(|error| cordoned(error, "run the command again"))
+}
+
+async fn evict_pods(api: &ApiClient, node: &str, timeout: Duration) -> Result<()> {
+    for pod in workloads::pods_on(api, node).await? {
+        if drain::is_evictable(&pod) && workloads::controller(&pod).is_none() {
             output::line(format_args!(
                 "evicting {}, which has no controller and will not be replaced",
-                workloads::key(pod)
+                workloads::key(&pod)
             ));
         }
-        if let Err(error) = drain::drain(api, name, drain::is_evictable, timeout).await {
-            bail!(
-                "{error:#}; {name} remains cordoned; run `keelson node remove {name} --force` to remove it without waiting"
-            );
-        }
     }
-    block_registration(api, name).await?;
-    api.delete(&path).await
+    drain::drain(api, node, drain::is_evictable, timeout).await
 }
 
 /// Fails for a mistyped name, but not for a node that has been removed already.
