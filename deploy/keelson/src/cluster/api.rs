@@ -111,7 +111,11 @@ impl ApiClient {
         super::kubeconfig::load(&[path.to_owned()], None)
     }
 
-    pub(super) fn from_config(servers: Vec<String>, config: kube::Config, source: Option<ConfigSource>) -> Result<Self> {
+    pub(super) fn from_config(
+        servers: Vec<String>,
+        config: kube::Config,
+        source: Option<ConfigSource>,
+    ) -> Result<Self> {
         Ok(Self {
             servers,
             prefix: config.cluster_url.path().trim_end_matches('/').to_owned(),

@@ -160,7 +160,11 @@ fn select_context(files: &[(&Path, Value)], name: Option<&str>) -> Result<Select
     if let Some(cluster) = config.auth_info.exec.as_mut().and_then(|exec| exec.cluster.as_mut()) {
         cluster.proxy_url = None;
     }
-    Ok(SelectedContext { name: name.to_owned(), servers, config })
+    Ok(SelectedContext {
+        name: name.to_owned(),
+        servers,
+        config,
+    })
 }
 
 fn address(url: &str) -> Option<String> {

@@ -37,7 +37,10 @@ impl Certificates {
         Self {
             authorities: config.root_cert.clone(),
             embedded: user.client_certificate_data.clone(),
-            in_file: user.client_certificate.as_ref().and_then(|path| std::fs::read(path).ok()),
+            in_file: user
+                .client_certificate
+                .as_ref()
+                .and_then(|path| std::fs::read(path).ok()),
         }
     }
 }
@@ -138,7 +141,11 @@ mod tests {
                 if head.any(|line| line.is_empty()) {
                     let is_current = stream.conn.peer_certificates().unwrap()[0] == certificate("admin.crt");
                     let code = if is_current { 200 } else { 401 };
-                    write!(stream, "HTTP/1.1 {code} \r\ncontent-length: 0\r\nconnection: close\r\n\r\n").unwrap();
+                    write!(
+                        stream,
+                        "HTTP/1.1 {code} \r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+                    )
+                    .unwrap();
                 }
             }
         });
@@ -191,7 +198,11 @@ mod tests {
         }
         document["current-context"] = admin["current-context"].clone();
         std::fs::write(&kubeconfig, document.to_string()).unwrap();
-        ApiClient::from_kubeconfig(&kubeconfig).unwrap().read("/").await.unwrap();
+        ApiClient::from_kubeconfig(&kubeconfig)
+            .unwrap()
+            .read("/")
+            .await
+            .unwrap();
         assert_eq!(status_code(&api.read("/").await.unwrap_err()), Some(401));
     }
 }

@@ -23,7 +23,7 @@ use crate::node::host_state::HostState;
 use crate::node::install::CONFIG_DIR;
 use crate::node::node_list::NodeList;
 use crate::node::{CLUSTER_DIR, files, library_updates, preflight, units};
-use crate::system::{block_on, host, output, report};
+use crate::system::{block_on, host, output, report, unit_properties};
 
 /// journalctl flags for how many warnings to show, and since when.
 const WARNING_LINES_FLAG: &str = "--lines=8";
@@ -135,8 +135,8 @@ fn report_units(machine: &NodeDescription) -> usize {
 
 /// A unit's `ActiveState`, and whether it is active.
 fn unit_state(unit: &str) -> (String, bool) {
-    match host::run("systemctl", &["show", "--value", "--property=ActiveState", unit]) {
-        Ok(state) => (state.trim().to_owned(), state.trim() == "active"),
+    match unit_properties::read(unit, ["ActiveState"]) {
+        Ok([state]) => (state.clone(), state == "active"),
         Err(error) => (format!("{error:#}"), false),
     }
 }
@@ -145,8 +145,7 @@ fn unit_state(unit: &str) -> (String, bool) {
 /// of the node.
 fn print_unit(unit: &str, state: &str) {
     output::line(format_args!("  {unit:<26} {state}"));
-    let status_text = host::run("systemctl", &["show", "--value", "--property=StatusText", unit]);
-    let status_text = status_text.unwrap_or_default();
+    let [status_text] = unit_properties::read(unit, ["StatusText"]).unwrap_or_default();
     let failure = status_text.trim().strip_prefix(FAILURE_STATUS_PREFIX);
     report::push(
         "units",

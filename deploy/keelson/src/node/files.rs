@@ -25,7 +25,7 @@ use crate::config::render::{
 };
 use crate::config::{ClusterConfig, http_proxy, overrides};
 use crate::pki;
-use crate::system::{block_on, host, output};
+use crate::system::{block_on, host, output, unit_properties};
 
 /// Holds secrets. It is a subdirectory of the daemons' configuration, so it is in backups but not in support bundles.
 pub const STATE_DIR: &str = "/etc/kubernetes/applied";
@@ -273,7 +273,7 @@ fn restart(machine: &NodeDescription, config: &ClusterConfig, edits: &[FileEdit]
     reload_proxy(edits)?;
     let mut daemons = Vec::from_iter(UNITS.map(|(daemon, _)| daemon).into_iter().filter(is_affected));
     daemons.retain(|daemon| *daemon != GATEWAY || gateway::is_enabled());
-    let state = |daemon| host::run("systemctl", &["show", "--property=InvocationID,ActiveState", daemon]);
+    let state = |daemon| unit_properties::read(daemon, ["InvocationID", "ActiveState"]);
     let mut started = Vec::new();
     for daemon in &daemons {
         output::line(format_args!("restarting {daemon}"));

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::{UNITS, files};
-use crate::system::host;
+use crate::system::unit_properties;
 
 pub const NEEDRESTART_FILE: &str = "/etc/needrestart/conf.d/keelson.conf";
 
@@ -27,8 +27,9 @@ pub fn exclude_from_needrestart() -> Result<()> {
 /// A warning if daemons still use a library that has been replaced.
 pub fn pending_restart() -> Option<String> {
     let is_outdated = |unit: &&str| {
-        let pid = host::run("systemctl", &["show", "--value", "--property=MainPID", unit]).unwrap_or_default();
-        let maps = std::fs::read_to_string(format!("/proc/{}/maps", pid.trim())).unwrap_or_default();
+        let maps =
+            unit_properties::main_pid(unit).and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/maps")).ok());
+        let maps = maps.unwrap_or_default();
         maps.lines()
             .any(|line| line.contains(".so") && line.ends_with(" (deleted)"))
     };

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use anyhow::{Result, anyhow};
 
 use super::bundle::NodeDescription;
-use crate::system::{host, output};
+use crate::system::{host, output, unit_properties};
 
 const API_SERVER_UNITS: &[&str] = &["kube-apiserver"];
 /// These hold leader leases, which they must release while the API server is still up.
@@ -80,19 +80,9 @@ fn credential_files(unit: &str) -> impl Iterator<Item = &'static str> {
 
 /// `None` if the unit is not running.
 fn start_time(unit: &str) -> Option<SystemTime> {
-    let state = host::run(
-        "systemctl",
-        &[
-            "show",
-            "--timestamp=us+utc",
-            "--property=MainPID,ExecMainStartTimestamp",
-            unit,
-        ],
-    )
-    .ok()?;
-    let property = |key| state.lines().find_map(|line| line.strip_prefix(key));
-    property("MainPID=").filter(|pid| *pid != "0")?;
-    let (_weekday, time) = property("ExecMainStartTimestamp=")?.split_once(' ')?;
+    let [pid, start] = unit_properties::read(unit, ["MainPID", "ExecMainStartTimestamp"]).ok()?;
+    unit_properties::parse_pid(&pid)?;
+    let (_weekday, time) = start.split_once(' ')?;
     Some(time.replace(" UTC", "Z").parse::<jiff::Timestamp>().ok()?.into())
 }
 
@@ -114,12 +104,11 @@ pub struct PausedUnit(Option<&'static str>);
 impl PausedUnit {
     /// Stops the unit, if it exists.
     pub fn stop(unit: &'static str) -> Result<Self> {
-        let state = host::run("systemctl", &["show", "--property=LoadState,ActiveState", unit])?;
+        let [load_state, active_state] = unit_properties::read(unit, ["LoadState", "ActiveState"])?;
         // A daemon that cannot reach the API server is still activating.
-        let running = ["ActiveState=active", "ActiveState=activating", "ActiveState=reloading"];
-        let was_running = state.lines().any(|line| running.contains(&line));
+        let was_running = matches!(active_state.as_str(), "active" | "activating" | "reloading");
         let paused = Self(was_running.then_some(unit));
-        if was_running || state.contains("LoadState=loaded") {
+        if was_running || load_state == "loaded" {
             host::run("systemctl", &["stop", unit])?;
         }
         Ok(paused)

@@ -8,6 +8,7 @@ pub mod report;
 pub mod runtime;
 pub mod selinux;
 pub mod timer;
+pub mod unit_properties;
 
 use std::pin::Pin;
 

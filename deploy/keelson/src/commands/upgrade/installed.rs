@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use crate::node::gateway;
 use crate::release::component::{COMPONENTS, UpgradeComponent};
 use crate::release::package::PackageFormat;
-use crate::system::host;
+use crate::system::unit_properties;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstalledComponent {
@@ -81,23 +81,21 @@ pub struct UnitStatus {
 
 impl UnitStatus {
     pub fn read(component: UpgradeComponent) -> Result<Self> {
-        let properties = "--property=ExecStart,UnitFileState,ActiveState,MainPID,NRestarts";
-        Ok(Self::parse(&host::run(
-            "systemctl",
-            &["show", properties, component.name()],
-        )?))
+        let names = ["ExecStart", "UnitFileState", "ActiveState", "MainPID", "NRestarts"];
+        let values = unit_properties::read(component.name(), names)?;
+        Ok(Self::parse(values.each_ref().map(String::as_str)))
     }
 
-    fn parse(text: &str) -> Self {
-        let get = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-        let number = |name: &str| get(name).and_then(|text| text.parse::<u32>().ok()).unwrap_or(0);
-        let program = get("ExecStart").and_then(|start| start.split_once("path=")?.1.split(" ;").next());
+    fn parse([command, file_state, active_state, pid, restarts]: [&str; 5]) -> Self {
+        let program = command
+            .split_once("path=")
+            .and_then(|(_, rest)| rest.split(" ;").next());
         Self {
             program: program.map(PathBuf::from),
-            is_enabled: get("UnitFileState").is_some_and(|state| state.starts_with("enabled")),
-            is_active: get("ActiveState") == Some("active"),
-            pid: Some(number("MainPID")).filter(|pid| *pid != 0),
-            restarts: number("NRestarts"),
+            is_enabled: file_state.starts_with("enabled"),
+            is_active: active_state == "active",
+            pid: unit_properties::parse_pid(pid),
+            restarts: restarts.parse().unwrap_or(0),
         }
     }
 
@@ -115,8 +113,7 @@ mod tests {
 
     #[test]
     fn parses_systemctl_show_output() {
-        let text = "MainPID=71\nNRestarts=2\nActiveState=active\nUnitFileState=enabled\n\
-            ExecStart={ path=/usr/bin/kubelet ; argv[]=/usr/bin/kubelet --config=/etc/x ; ignore_errors=no ; pid=71 ; status=0/0 }\n";
+        let command = "{ path=/usr/bin/kubelet ; argv[]=/usr/bin/kubelet --config=/etc/x ; ignore_errors=no ; pid=71 }";
         let unit = UnitStatus {
             program: Some("/usr/bin/kubelet".into()),
             is_enabled: true,
@@ -124,11 +121,8 @@ mod tests {
             pid: Some(71),
             restarts: 2,
         };
-        assert_eq!(UnitStatus::parse(text), unit);
-        assert_eq!(
-            UnitStatus::parse("MainPID=0\nNRestarts=0\nActiveState=inactive\nUnitFileState=\n"),
-            UnitStatus::default()
-        );
+        assert_eq!(UnitStatus::parse([command, "enabled", "active", "71", "2"]), unit);
+        assert_eq!(UnitStatus::parse(["", "", "inactive", "0", "0"]), UnitStatus::default());
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::listeners::{self, ListeningSocket};
 use crate::config::POD_CIDR;
 use crate::config::render::Document;
 use crate::node::install::UNITS;
-use crate::system::host;
+use crate::system::{host, unit_properties};
 
 /// Required binaries and their packages.
 const REQUIRED_BINARIES: [(&str, &str); 4] = [
@@ -83,10 +83,7 @@ impl HostFacts {
         missing_programs.dedup();
         let daemons = || UNITS.iter().map(|(name, _)| *name);
         // A unit that is waiting for its API server is not active yet, but holds its ports.
-        let is_running = |unit: &&str| {
-            let pid = host::run("systemctl", &["show", "--value", "--property=MainPID", unit]);
-            pid.is_ok_and(|pid| !matches!(pid.trim(), "" | "0"))
-        };
+        let is_running = |unit: &&str| unit_properties::main_pid(unit).is_some();
         let nftables = host::find_program("nft").and_then(|_| host::run("nft", &["list", "tables"]).err());
         Ok(Self {
             is_root,

@@ -15,7 +15,7 @@ use crate::node::bundle::JoinBundle;
 use crate::node::install::{self, INSTALL_DIR};
 use crate::node::{agent, files, renewal, units};
 use crate::pki::CertificateInfo;
-use crate::system::host;
+use crate::system::unit_properties;
 
 const UNIT_FILE: &str = "/etc/systemd/system/kubelet.service";
 const DROP_IN_DIR: &str = "/etc/systemd/system/kubelet.service.d";
@@ -52,7 +52,7 @@ pub fn switch(state: &mut MigrationState, bundle: Option<&JoinBundle>) -> Result
 
 /// An empty file in `/etc` hides a drop-in of the same name, also after an upgrade of its package.
 fn drop_in_masks() -> Result<Vec<PathBuf>> {
-    let paths = host::run("systemctl", &["show", "--value", "--property=DropInPaths", KUBELET])?;
+    let [paths] = unit_properties::read(KUBELET, ["DropInPaths"])?;
     let replaces_command = |path: &&Path| {
         let text = daemon::text::read(path).unwrap_or_default();
         text.lines().any(|line| line.trim_start().starts_with("ExecStart="))
