@@ -33,7 +33,7 @@ fn prometheus_works_with_the_alert_rules() {
 pub fn scrapes(cluster: &Cluster) {
     let programs = testing::tool("prometheus").join("usr/bin");
     let kubectl = cluster.kubectl();
-    let address = kubectl.run("get node node-1 -o jsonpath={.status.addresses[0].address}");
+    let address = cluster.node_address("node-1");
     let directory = tempfile::tempdir().expect("a folder");
     configure(directory.path(), &cluster.dir().join("pki"), &address);
     let checked = Command::new(programs.join("promtool"))

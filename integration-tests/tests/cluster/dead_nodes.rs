@@ -55,12 +55,8 @@ fn node_fails_while_the_api_is_down(cluster: &Cluster) {
     );
     let victim = poll("a node announces the address", || holder(cluster, virtual_ip));
     let survivor = NODES.into_iter().find(|node| *node != victim).expect("another node");
-    let [victim_ip, survivor_ip] = [&victim, survivor].map(|node| {
-        address(
-            &kubectl,
-            &format!("get node {node} -o jsonpath={{.status.addresses[0].address}}"),
-        )
-    });
+    let [victim_ip, survivor_ip]: [Ipv4Addr; 2] =
+        [&victim, survivor].map(|node| cluster.node_address(node).parse().expect("an address"));
     let survivor_pid = cluster.pid(survivor, "kubelet");
     let served_by = |pods: usize| {
         poll("the cluster IP", || {

@@ -36,9 +36,7 @@ impl Endpoints {
     fn new(cluster: &Cluster) -> Self {
         let file = |extension| format!("{}/pki/admin.{extension}", cluster.dir().display());
         Self {
-            address: cluster
-                .kubectl()
-                .run("get node node-1 -o jsonpath={.status.addresses[0].address}"),
+            address: cluster.node_address("node-1"),
             admin: ["--cert".to_owned(), file("crt"), "--key".to_owned(), file("key")],
         }
     }

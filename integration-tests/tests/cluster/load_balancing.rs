@@ -17,7 +17,7 @@ pub fn addresses(cluster: &Cluster) {
     k("create deployment web --image=keelson.dev/web:1 --replicas=3 --port=8080");
     k("expose deployment web --type=LoadBalancer --port=80 --target-port=8080");
     k("rollout status deployment/web --timeout=90s");
-    let node: Ipv4Addr = address(&kubectl, "get node node-1 -o 'jsonpath={.status.addresses[0].address}'");
+    let node: Ipv4Addr = cluster.node_address("node-1").parse().expect("an address");
     let [a, b, c, _] = node.octets();
     let api = Ipv4Addr::new(a, b, c, 10);
     let settings = format!("{{\"data\":{{\"api\":\"{api}\"}}}}");

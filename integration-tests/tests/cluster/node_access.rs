@@ -21,7 +21,7 @@ pub fn ask(address: &str, path: &str, arguments: &[&str]) -> (String, String) {
 pub fn metrics(cluster: &Cluster) {
     let kubectl = cluster.kubectl();
     let n = namespace(cluster, "figures");
-    let address = kubectl.run("get node node-1 -o jsonpath={.status.addresses[0].address}");
+    let address = cluster.node_address("node-1");
     let ask = |path: &str, arguments: &[&str]| ask(&address, path, arguments);
     assert_eq!(ask("/metrics/resource", &[]).0, "401");
 

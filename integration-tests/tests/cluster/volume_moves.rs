@@ -196,10 +196,7 @@ impl Scenario {
         let annotation = r"{.metadata.annotations.keelson\.dev/move}";
         let request = self.kubectl(&format!("get pv {} -o jsonpath={annotation}", self.volume));
         let request: Value = serde_json::from_str(&request).expect("a request");
-        let address = self.kubectl(&format!(
-            "get node {} -o jsonpath={{.status.addresses[0].address}}",
-            self.source
-        ));
+        let address = self.cluster.node_address(self.source);
         let id = request["id"].as_str().expect("an ID");
         let url = format!("https://{address}:10250/volume-moves/{}/{id}", self.volume);
         let pki = self.cluster.dir().join("pki").display().to_string();

@@ -457,7 +457,7 @@ pub fn services(cluster: &Cluster) {
         let ready = k("get endpointslices -o jsonpath={.items[*].endpoints[*].conditions.ready}");
         (ready == "true true").then_some(()).ok_or(ready)
     });
-    let node = kubectl.run("get node node-1 -o jsonpath={.status.addresses[0].address}");
+    let node = cluster.node_address("node-1");
     // Avoid wget: the one in Debian's static busybox segfaults with -T or outside a container.
     let fetch = |host: &str, port: &str| {
         let script = format!("exec 3<>/dev/tcp/{host}/{port} && printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3 && cat <&3");

@@ -33,6 +33,16 @@ pub fn join_commands(output: &str) -> [String; 2] {
     commands.try_into().expect("two commands")
 }
 
+/// The directory holds their programs, and must outlive them.
+fn two_connected_hosts() -> (tempfile::TempDir, Machine, Machine) {
+    let directory = tempfile::tempdir().expect("temporary folder");
+    copy_binaries(directory.path());
+    copy_kubectl(directory.path());
+    let [one, two] = ["one", "two"].map(|label| Machine::boot(label, &[(directory.path(), "/keelson")]));
+    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    (directory, one, two)
+}
+
 fn exists(machine: &Machine, path: &str) -> bool {
     machine.try_run(["test", "-e", path]).status.success()
 }
@@ -62,12 +72,7 @@ fn restart_under_load(server: &Machine, client: &Machine) {
 #[test]
 fn failed_setup_starts_again_what_it_stopped() {
     const AGENT: &str = "keelson-config";
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
-    let boot = |label| Machine::boot(label, &[(directory.path(), "/keelson")]);
-    let (one, two) = (boot("one"), boot("two"));
-    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    let (_programs, one, two) = two_connected_hosts();
     let init = format!("init --name one --address {ADDRESS}");
     let [join, _] = join_commands(&keelson(&one, &init).expect("a cluster"));
     let join = format!("{join} --name two");
@@ -100,12 +105,7 @@ fn failed_setup_starts_again_what_it_stopped() {
 
 #[test]
 fn nodes_join_with_a_token_and_reset_cleanly() {
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
-    let boot = |label| Machine::boot(label, &[(directory.path() as &Path, "/keelson")]);
-    let (one, two) = (boot("one"), boot("two"));
-    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    let (_programs, one, two) = two_connected_hosts();
     let runtime = two.run(["cat", "/etc/containerd/config.toml"]);
     eprintln!("{}", keelson(&two, "preflight").expect("nothing is in the way"));
     let init = format!("init --name one --address {ADDRESS} --virtual-address {VIRTUAL}");
