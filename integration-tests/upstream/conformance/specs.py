@@ -41,7 +41,7 @@ NAMED_SPECS = {
     "containerd-2": r"Feature:(UserNamespacesSupport|SupplementalGroupsPolicy)\]",
 }
 CONFORMANCE = ("parallel", "serial")
-CAUSES = ("outside", "provider", "machine", "image", "difference", "missing", "bug")
+CAUSES = ("outside", "provider", "machine", "runner", "image", "difference", "missing", "bug")
 
 
 def selection(part: str, focus: str | None) -> list[str]:
