@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::api::ApiClient;
+use super::reloading::ConfigSource;
 use crate::config::schema::strings;
 use crate::pki::kubeconfig::SERVERS_EXTENSION;
 
@@ -56,10 +57,25 @@ struct SelectedContext {
 
 pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<ApiClient> {
     let SelectedContext { name, servers, config } = read(paths, context)?;
-    let own_paths = paths.to_vec();
-    // By name, because `kubectl config use-context` must not affect a running command.
-    let source = move || Ok(read(&own_paths, Some(&name))?.config);
-    ApiClient::from_config(servers, config, Some(Arc::new(source))).with_context(|| list(paths))
+    let user = &config.auth_info;
+    // A token must not reach a cluster that has replaced its own in the file, and a plugin may wait for its user.
+    let has_token = user.token.is_some() || user.token_file.is_some() || user.password.is_some();
+    let is_reloaded = !has_token && user.exec.is_none() && user.auth_provider.is_none();
+    let source = is_reloaded.then(|| certificate_source(paths.to_vec(), name, servers.clone()));
+    ApiClient::from_config(servers, config, source).with_context(|| list(paths))
+}
+
+/// Selects the context by name, because `kubectl config use-context` must not affect a running command.
+fn certificate_source(paths: Vec<PathBuf>, context: String, servers: Vec<String>) -> ConfigSource {
+    Arc::new(move || {
+        let new = read(&paths, Some(&context))?;
+        let has_same_server = new.servers.iter().any(|server| servers.contains(server));
+        ensure!(
+            has_same_server && new.config.root_cert.is_some(),
+            "the context {context:?} is now for another cluster"
+        );
+        Ok(new.config)
+    })
 }
 
 fn list(paths: &[PathBuf]) -> String {

@@ -13,7 +13,7 @@ use super::transport::Transport;
 pub type ConfigSource = Arc<dyn Fn() -> Result<Config> + Send + Sync>;
 
 pub struct ReloadingTransport {
-    /// `None` if the credentials do not come from files.
+    /// `None` unless the user has only a certificate, which comes from a file.
     pub source: Option<ConfigSource>,
     state: Mutex<State>,
 }
@@ -53,7 +53,7 @@ impl State {
         })
     }
 
-    /// Takes only the certificates, so that a token is never sent to servers that it was not meant for.
+    /// Keeps the other settings, such as the server name and impersonation.
     fn with_certificates_of(&self, new: Config) -> Result<Self> {
         let mut config = self.transport.config.clone();
         config.root_cert = new.root_cert;
@@ -182,27 +182,44 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_current_context_is_not_followed() {
+    async fn only_the_same_cluster_and_context_are_followed() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         issue(directory);
         let servers = [serve(directory.to_owned())];
-        let kubeconfig = directory.join("kubeconfig");
-        let mut document = pki::kubeconfig::referencing("test", &servers, "server");
-        std::fs::write(&kubeconfig, document.to_string()).unwrap();
-        let api = ApiClient::from_kubeconfig(&kubeconfig).unwrap();
+        let document = |cluster, servers: &[String], user| pki::kubeconfig::referencing(cluster, servers, user);
+        let rejected = document("test", &servers, "server");
+        let accepted = document("other", &servers, "admin");
 
-        let admin = pki::kubeconfig::referencing("other", &servers, "admin");
+        let mut renewed = rejected.clone();
+        renewed["users"][0]["user"] = accepted["users"][0]["user"].clone();
+        let mut with_token = rejected.clone();
+        with_token["users"][0]["user"]["token"] = "secret".into();
+        let mut other_server = renewed.clone();
+        other_server["clusters"] = document("test", &["127.0.0.1:1".to_owned()], "server")["clusters"].clone();
+        let mut other_context = rejected.clone();
+        other_context["current-context"] = accepted["current-context"].clone();
         for list in ["clusters", "contexts", "users"] {
-            document[list].as_array_mut().unwrap().push(admin[list][0].clone());
+            let entries = other_context[list].as_array_mut().unwrap();
+            entries.push(accepted[list][0].clone());
         }
-        document["current-context"] = admin["current-context"].clone();
-        std::fs::write(&kubeconfig, document.to_string()).unwrap();
-        ApiClient::from_kubeconfig(&kubeconfig)
-            .unwrap()
-            .read("/")
-            .await
-            .unwrap();
-        assert_eq!(status_code(&api.read("/").await.unwrap_err()), Some(401));
+
+        let kubeconfig = directory.join("kubeconfig");
+        for (case, before, after, expected_error) in [
+            ("renewed", &rejected, &renewed, None),
+            ("token", &with_token, &renewed, Some(401)),
+            ("other server", &rejected, &other_server, Some(401)),
+            ("other context", &rejected, &other_context, Some(401)),
+        ] {
+            std::fs::write(&kubeconfig, before.to_string()).unwrap();
+            let api = ApiClient::from_kubeconfig(&kubeconfig).unwrap();
+            std::fs::write(&kubeconfig, after.to_string()).unwrap();
+            let error = api.read("/").await.err();
+            assert_eq!(
+                error.map(|error| status_code(&error).unwrap()),
+                expected_error,
+                "{case}"
+            );
+        }
     }
 }

@@ -31,23 +31,26 @@ pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration
     }
     api.patch(&path, &json!({ "spec": { "unschedulable": true } })).await?;
     let cordoned = |error: anyhow::Error, remedy: &str| anyhow!("{error:#}; {name} remains cordoned; {remedy}");
-    let force = format!("run `keelson node remove {name} --force` to remove it without waiting");
-    evict_pods(api, name, timeout)
-        .await
-        .map_err(|error| cordoned(error, &force))?;
-    delete().await.map_err(|error| cordoned(error, "run the command again"))
+    let (again, force) = (
+        "run the command again",
+        format!("run `keelson node remove {name} --force` to remove it without waiting"),
+    );
+    let pods = workloads::pods_on(api, name).await;
+    warn_of_unmanaged(&pods.map_err(|error| cordoned(error, again))?);
+    let drained = drain::drain(api, name, drain::is_evictable, timeout).await;
+    drained.map_err(|error| cordoned(error, &force))?;
+    delete().await.map_err(|error| cordoned(error, again))
 }
 
-async fn evict_pods(api: &ApiClient, node: &str, timeout: Duration) -> Result<()> {
-    for pod in workloads::pods_on(api, node).await? {
-        if drain::is_evictable(&pod) && workloads::controller(&pod).is_none() {
+fn warn_of_unmanaged(pods: &[Value]) {
+    for pod in pods {
+        if drain::is_evictable(pod) && workloads::controller(pod).is_none() {
             output::line(format_args!(
                 "evicting {}, which has no controller and will not be replaced",
-                workloads::key(&pod)
+                workloads::key(pod)
             ));
         }
     }
-    drain::drain(api, node, drain::is_evictable, timeout).await
 }
 
 /// Fails for a mistyped name, but not for a node that has been removed already.
