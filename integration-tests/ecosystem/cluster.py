@@ -111,6 +111,10 @@ class Cluster:
         found: Object = json.loads(self.kubectl("get", "--raw", path))
         return found
 
+    def put(self, path: str, item: Object) -> None:
+        """Much cheaper than `apply` for a large object."""
+        self.kubectl("replace", "--raw", path, "--validate=false", "-f-", stdin=json.dumps(item))
+
     def exec(self, pod: str, script: str, namespace: str = "default") -> str:
         return self.kubectl("exec", "-n", namespace, pod, "--", "sh", "-ec", script).strip()
 
@@ -134,21 +138,21 @@ class Cluster:
     def on_node(self, node: str, *command: str | Path) -> str:
         return output(self.keelson, "local", "exec", "--dir", self.directory, node, "--", *command)
 
-    def restart(self, node: str, *daemons: str) -> None:
+    def restart(self, node: str, *daemons: str, stop_signal: signal.Signals = signal.SIGTERM) -> None:
         """Stops daemons of a node, and starts the ones beside `self.keelson`."""
         for daemon in daemons:
             pid = int((self.directory / "nodes" / node / "run" / f"{daemon}.pid").read_text().split()[0])
-            os.kill(pid, signal.SIGTERM)
+            os.kill(pid, stop_signal)
             wait_for(f"{daemon} on {node} has stopped", Path(f"/proc/{pid}").exists, False)
         isolation.start_daemons(self.keelson, self.directory, path=self.path)
 
     @contextmanager
-    def server(self, name: str, *command: str | Path) -> Iterator[None]:
+    def server(self, name: str, *command: str | Path) -> Iterator[subprocess.Popen[bytes]]:
         """Runs a program outside the cluster."""
         with (self.logs / f"{name}.log").open("w") as log:
             process = subprocess.Popen(command, stdout=log, stderr=log, cwd=self.scratch, start_new_session=True)
         try:
-            yield
+            yield process
         finally:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()

@@ -29,7 +29,7 @@ def pod(name: str, container: Object, **spec: object) -> Object:
 
 
 def workload(kind: str, name: str, container: Object, **pod_spec: object) -> Object:
-    """A Deployment or DaemonSet."""
+    """A Deployment, DaemonSet or StatefulSet."""
     model = pod(name, container, **pod_spec)
     labels = model["metadata"]["labels"]
     template = {"metadata": {"labels": labels}, "spec": model["spec"]}
