@@ -122,6 +122,10 @@ mod tests {
         pki::ensure(directory, &specs, OffsetDateTime::now_utc()).unwrap();
     }
 
+    fn kubeconfig_for(cluster: &str, server: &str, user: &str) -> serde_json::Value {
+        pki::kubeconfig::referencing(cluster, &[format!("https://{server}")], user)
+    }
+
     /// Serves with the certificates that are in `directory` at the time, and accepts only its `admin.crt`.
     fn serve(directory: PathBuf) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -132,8 +136,12 @@ mod tests {
                 let mut roots = RootCertStore::empty();
                 roots.add(certificate("ca.crt")).unwrap();
                 let key = PrivateKeyDer::from_pem_file(directory.join("server.key")).unwrap();
-                let config = ServerConfig::builder()
-                    .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build().unwrap())
+                let provider = Arc::new(rustls::crypto::ring::default_provider());
+                let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+                let config = ServerConfig::builder_with_provider(provider)
+                    .with_safe_default_protocol_versions()
+                    .unwrap()
+                    .with_client_cert_verifier(verifier.build().unwrap())
                     .with_single_cert(vec![certificate("server.crt")], key)
                     .unwrap();
                 let mut stream = StreamOwned::new(ServerConnection::new(Arc::new(config)).unwrap(), socket.unwrap());
@@ -159,7 +167,7 @@ mod tests {
         issue(directory);
         let servers = vec![serve(directory.to_owned())];
         let kubeconfig = directory.join("admin.kubeconfig");
-        let document = pki::kubeconfig::referencing("test", &servers, "admin");
+        let document = kubeconfig_for("test", &servers[0], "admin");
         std::fs::write(&kubeconfig, document.to_string()).unwrap();
         let from_kubeconfig = || ApiClient::from_kubeconfig(&kubeconfig).unwrap();
         let clients = [
@@ -186,17 +194,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         issue(directory);
-        let servers = [serve(directory.to_owned())];
-        let document = |cluster, servers: &[String], user| pki::kubeconfig::referencing(cluster, servers, user);
-        let rejected = document("test", &servers, "server");
-        let accepted = document("other", &servers, "admin");
+        let server = serve(directory.to_owned());
+        let rejected = kubeconfig_for("test", &server, "server");
+        let accepted = kubeconfig_for("other", &server, "admin");
 
         let mut renewed = rejected.clone();
         renewed["users"][0]["user"] = accepted["users"][0]["user"].clone();
         let mut with_token = rejected.clone();
         with_token["users"][0]["user"]["token"] = "secret".into();
         let mut other_server = renewed.clone();
-        other_server["clusters"] = document("test", &["127.0.0.1:1".to_owned()], "server")["clusters"].clone();
+        other_server["clusters"] = kubeconfig_for("test", "127.0.0.1:1", "server")["clusters"].clone();
         let mut other_context = rejected.clone();
         other_context["current-context"] = accepted["current-context"].clone();
         for list in ["clusters", "contexts", "users"] {
