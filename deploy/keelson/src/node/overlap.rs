@@ -13,7 +13,8 @@ const MIN_PREFIX: u8 = 8;
 
 /// Checks a host that is not a node yet. A node has addresses and routes in these networks by design.
 pub fn check(config: &ClusterConfig, address: Option<IpAddr>) -> Result<()> {
-    if std::path::Path::new("/etc/kubernetes/pki/kubelet.kubeconfig").exists() {
+    // A node that joins again may have lost its credentials.
+    if super::this_node().is_some() || std::path::Path::new("/etc/kubernetes/pki/kubelet.kubeconfig").exists() {
         return Ok(());
     }
     let primary = config.primary_service_cidr();
