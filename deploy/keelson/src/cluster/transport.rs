@@ -32,7 +32,7 @@ pub type Body = BoxBody<Bytes, hyper::Error>;
 type HttpClient = Client<HttpsConnector<HttpConnector>, Body>;
 
 /// Whom a client talks to, and how.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub enum Route {
     /// A new connection for each request.
     ApiServers,
@@ -53,8 +53,7 @@ pub struct Transport {
 }
 
 impl Transport {
-    pub fn new(original: kube::Config) -> Result<Self> {
-        let mut config = original.clone();
+    pub fn new(mut config: kube::Config) -> Result<Self> {
         if config.accept_invalid_certs {
             // kube would load the system's CAs, and fail on a host that has none.
             config.root_cert = Some(Vec::new());
@@ -92,7 +91,7 @@ impl Transport {
             connector: server_connector,
             authorization,
             impersonation: config.extra_headers_layer()?,
-            config: original,
+            config,
         })
     }
 
