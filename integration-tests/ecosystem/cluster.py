@@ -100,6 +100,12 @@ class Cluster:
         """A new webhook or CRD may be unavailable for a moment after its operator is ready."""
         wait_for("the objects are admitted", lambda: self.apply(*manifests))
 
+    def create_service_account(self, name: str, verbs: str, resources: str) -> None:
+        """With a Role in the default namespace. Both lists are comma-separated."""
+        self.kubectl("create", "serviceaccount", name)
+        self.kubectl("create", "role", name, f"--verb={verbs}", f"--resource={resources}")
+        self.kubectl("create", "rolebinding", name, f"--role={name}", f"--serviceaccount=default:{name}")
+
     def get(self, *arguments: str) -> Object:
         found: Object = json.loads(self.kubectl("get", "-ojson", *arguments))
         return found

@@ -82,10 +82,8 @@ class Hub:
 
 def install(cluster: Cluster) -> Hub:
     environments.push_image(cluster, IMAGE, ENVIRONMENT)
-    cluster.kubectl("create", "serviceaccount", "hub")
-    resources = "--resource=events,persistentvolumeclaims,pods,secrets,services"
-    cluster.kubectl("create", "role", "hub", "--verb=get,list,watch,create,delete", resources)
-    cluster.kubectl("create", "rolebinding", "hub", "--role=hub", "--serviceaccount=default:hub")
+    resources = "events,persistentvolumeclaims,pods,secrets,services"
+    cluster.create_service_account("hub", "get,list,watch,create,delete", resources)
     settings = {"name": "SETTINGS", "value": json.dumps(SETTINGS)}
     container = shell(START, image=IMAGE, env=[settings], volumeMounts=[environments.mount(ENVIRONMENT)])
     backend = {"service": {"name": "hub", "port": {"name": "proxy"}}}

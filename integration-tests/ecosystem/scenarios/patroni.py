@@ -62,10 +62,7 @@ def stateful_set() -> Object:
 
 def install(cluster: Cluster) -> None:
     environments.push_image(cluster, IMAGE, ENVIRONMENT)
-    cluster.kubectl("create", "serviceaccount", "db")
-    verbs = "--verb=get,list,watch,create,patch,update"
-    cluster.kubectl("create", "role", "db", verbs, "--resource=endpoints,pods,services")
-    cluster.kubectl("create", "rolebinding", "db", "--role=db", "--serviceaccount=default:db")
+    cluster.create_service_account("db", "get,list,watch,create,patch,update", "endpoints,pods,services")
     # Without a selector: Patroni writes the primary's address into the Endpoints.
     cluster.apply(resource("v1", "Service", "db", spec={"ports": [{"name": "sql", "port": 5432}]}), stateful_set())
     cluster.wait_for_rollout("default")
