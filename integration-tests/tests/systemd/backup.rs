@@ -4,11 +4,12 @@ use std::time::Instant;
 
 use crate::cluster_config::{HEADER, assert_fails, run, wait_for};
 use crate::machine::{Machine, poll};
-use crate::{ADDRESS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, machine_with_kubectl};
+use crate::{
+    ADDRESS, SECOND, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, machine_with_kubectl, two_connected_hosts,
+};
 
 #[test]
 fn cluster_is_restored_from_a_backup() {
-    const SECOND: &str = "192.0.2.2";
     let directory = tempfile::tempdir().expect("temporary folder");
     copy_binaries(directory.path());
     copy_kubectl(directory.path());
@@ -107,13 +108,7 @@ fn cluster_is_restored_from_a_backup() {
 
 #[test]
 fn second_control_plane_node_joins_the_restored_cluster() {
-    const SECOND: &str = "192.0.2.2";
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
-    let boot = |label| Machine::boot(label, &[(directory.path(), "/keelson")]);
-    let (one, two) = (boot("restored"), boot("joining"));
-    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    let (_programs, one, two) = two_connected_hosts("restored", [ADDRESS, SECOND]);
     keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
     let add = format!("node add two --control-plane --address {SECOND} --output /root/two.tar");
     keelson(&one, &add).expect("a bundle");

@@ -5,7 +5,7 @@ use std::path::Path;
 use integration_tests::{manual, poll};
 
 use crate::machine::Machine;
-use crate::{DAEMONS, copy_binaries, copy_kubectl, traffic};
+use crate::{DAEMONS, traffic, two_connected_hosts};
 
 pub const PAGE: &str = "docs/install/cluster-configuration.md";
 pub const HEADER: &str = "apiVersion: config.keelson.dev/v1\nkind: ClusterConfiguration\n";
@@ -68,12 +68,8 @@ pub fn invocations(machine: &Machine) -> [String; 6] {
 
 /// Hosts with the addresses 10.0.0.1 and 10.0.0.2, and fd00::1 and fd00::2.
 fn two_hosts(label: &str) -> (tempfile::TempDir, Machine, Machine) {
-    let directory = tempfile::tempdir().expect("a directory");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
+    let (directory, one, two) = two_connected_hosts(label, ["10.0.0.1", "10.0.0.2"]);
     traffic::copy_sample(directory.path());
-    let [one, two] = [1, 2].map(|number| Machine::boot(&format!("{label}{number}"), &[(directory.path(), "/keelson")]));
-    Machine::connect([(&one, "10.0.0.1"), (&two, "10.0.0.2")]);
     run(
         &one,
         "hostname alpha; ip address add fd00::1/64 dev host0 nodad; ip route add default via fd00::99",

@@ -6,9 +6,8 @@ use std::process::Command;
 use crate::joining::join_commands;
 use crate::machine::{self, Machine};
 use crate::packages::{MarkedBuilds, check_daemons, host};
-use crate::{ADDRESS, DAEMONS};
+use crate::{ADDRESS, DAEMONS, SECOND};
 
-const SECOND: &str = "192.0.2.2";
 /// Sets up sshd on a host without a network and without PAM's requirements.
 pub const START_SSHD: &str = "dpkg --install /keelson/ssh/*.deb >/dev/null 2>&1; \
     echo 'UsePAM no' > /etc/ssh/sshd_config.d/test.conf; systemctl restart ssh; mkdir -p -m 700 /root/.ssh";

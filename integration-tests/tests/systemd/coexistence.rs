@@ -3,8 +3,8 @@
 use crate::firewalls::{PODS, reaches, wait};
 use crate::joining::join_commands;
 use crate::machine::Machine;
-use crate::node_network::{SECOND, programs, responder, start_pod};
-use crate::{ADDRESS, copy_binaries, copy_kubectl, keelson, kubectl, wait_until_active};
+use crate::node_network::{programs, responder, start_pod};
+use crate::{ADDRESS, SECOND, copy_binaries, copy_kubectl, keelson, kubectl, wait_until_active};
 
 /// The commands that `keelson status` recommends for firewalld.
 fn firewall_advice(machine: &Machine) -> Option<String> {

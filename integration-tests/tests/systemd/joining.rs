@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 use integration_tests::within;
 
 use crate::machine::{Machine, poll};
-use crate::{ADDRESS, DAEMONS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, wait_until_active};
+use crate::{
+    ADDRESS, DAEMONS, SECOND, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, two_connected_hosts,
+    wait_until_active,
+};
 
-const SECOND: &str = "192.0.2.2";
 const GATEWAY: &str = "keelson-gateway";
 const VIRTUAL: &str = "192.0.2.100";
 
@@ -31,16 +33,6 @@ pub fn join_commands(output: &str) -> [String; 2] {
         .filter_map(|line| line.trim().strip_prefix("keelson join "));
     let commands: Vec<String> = commands.map(|command| format!("join {command}")).collect();
     commands.try_into().expect("two commands")
-}
-
-/// The directory holds their programs, and must outlive them.
-fn two_connected_hosts() -> (tempfile::TempDir, Machine, Machine) {
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
-    let [one, two] = ["one", "two"].map(|label| Machine::boot(label, &[(directory.path(), "/keelson")]));
-    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
-    (directory, one, two)
 }
 
 fn exists(machine: &Machine, path: &str) -> bool {
@@ -72,7 +64,7 @@ fn restart_under_load(server: &Machine, client: &Machine) {
 #[test]
 fn failed_setup_starts_again_what_it_stopped() {
     const AGENT: &str = "keelson-config";
-    let (_programs, one, two) = two_connected_hosts();
+    let (_programs, one, two) = two_connected_hosts("join", [ADDRESS, SECOND]);
     let init = format!("init --name one --address {ADDRESS}");
     let [join, _] = join_commands(&keelson(&one, &init).expect("a cluster"));
     let join = format!("{join} --name two");
@@ -105,7 +97,7 @@ fn failed_setup_starts_again_what_it_stopped() {
 
 #[test]
 fn nodes_join_with_a_token_and_reset_cleanly() {
-    let (_programs, one, two) = two_connected_hosts();
+    let (_programs, one, two) = two_connected_hosts("join", [ADDRESS, SECOND]);
     let runtime = two.run(["cat", "/etc/containerd/config.toml"]);
     eprintln!("{}", keelson(&two, "preflight").expect("nothing is in the way"));
     let init = format!("init --name one --address {ADDRESS} --virtual-address {VIRTUAL}");

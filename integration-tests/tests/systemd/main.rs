@@ -54,6 +54,7 @@ const DAEMONS: [&str; 6] = [
     "keelson-gateway",
 ];
 const ADDRESS: &str = "192.0.2.1";
+const SECOND: &str = "192.0.2.2";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The directory with the built daemons.
@@ -86,6 +87,16 @@ fn machine_with_kubectl(label: &str) -> (tempfile::TempDir, Machine) {
     machine.run(["ip", "link", "set", "lo", "up"]);
     machine.run(["ip", "address", "add", &format!("{ADDRESS}/32"), "dev", "lo"]);
     (directory, machine)
+}
+
+/// Two such hosts on one link. The directory is their `/keelson`, and must outlive them.
+fn two_connected_hosts(label: &str, addresses: [&str; 2]) -> (tempfile::TempDir, Machine, Machine) {
+    let directory = tempfile::tempdir().expect("temporary folder");
+    copy_binaries(directory.path());
+    copy_kubectl(directory.path());
+    let [one, two] = [1, 2].map(|number| Machine::boot(&format!("{label}{number}"), &[(directory.path(), "/keelson")]));
+    Machine::connect([(&one, addresses[0]), (&two, addresses[1])]);
+    (directory, one, two)
 }
 
 fn copy_kubectl(directory: &Path) {
@@ -212,13 +223,7 @@ fn every_daemon_starts_under_systemd_and_restarts() {
 
 #[test]
 fn second_control_plane_node_joins() {
-    const SECOND: &str = "192.0.2.2";
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
-    let boot = |label| Machine::boot(label, &[(directory.path(), "/keelson")]);
-    let (one, two) = (boot("one"), boot("two"));
-    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    let (_programs, one, two) = two_connected_hosts("control", [ADDRESS, SECOND]);
     one.run(["/keelson/keelson", "init", "--name", "one", "--address", ADDRESS]);
     let add = [
         "/keelson/keelson",

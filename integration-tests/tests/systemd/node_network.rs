@@ -7,9 +7,8 @@ use serde_json::{Value, json};
 
 use crate::joining::join_commands;
 use crate::machine::Machine;
-use crate::{ADDRESS, copy_binaries, copy_kubectl, keelson, kubectl};
+use crate::{ADDRESS, SECOND, copy_binaries, copy_kubectl, keelson, kubectl};
 
-pub const SECOND: &str = "192.0.2.2";
 const SERVICE: &str = "apiVersion: v1
 kind: Service
 metadata: {name: web}

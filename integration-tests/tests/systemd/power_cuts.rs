@@ -15,9 +15,7 @@ use testing::env_number;
 
 use crate::joining::join_commands;
 use crate::machine::Machine;
-use crate::{ADDRESS, DAEMONS, build_dir, copy_kubectl, keelson, kubectl};
-
-const SECOND: &str = "192.0.2.2";
+use crate::{ADDRESS, DAEMONS, SECOND, build_dir, copy_kubectl, keelson, kubectl};
 
 struct PowerCutTest {
     rng: StdRng,

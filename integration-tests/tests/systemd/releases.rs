@@ -7,11 +7,10 @@ use std::process::Command;
 use crate::machine::Machine;
 use crate::packages::host;
 use crate::traffic::{self, ClientTraffic};
-use crate::{ADDRESS, DAEMONS, build_dir, copy_kubectl, kubectl, wait_until_active};
+use crate::{ADDRESS, DAEMONS, SECOND, build_dir, copy_kubectl, kubectl, wait_until_active};
 
 /// The control plane of an older release is upgraded through this one.
 pub const PREVIOUS_MINOR: &str = "release-d361a4c";
-const SECOND: &str = "192.0.2.2";
 /// Lists objects that are stored by the release and read by both versions.
 const LIST_STORED_OBJECTS: &str =
     "get secrets,configmaps,deployments,services,customresourcedefinitions,serviceaccounts -A -o name";

@@ -7,10 +7,9 @@ use crate::machine::{Machine, poll};
 use crate::rotation::rotate_cas;
 use crate::traffic::{self, ClientTraffic};
 use crate::{
-    ADDRESS, DAEMONS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, machine_with_kubectl, wait_until_active,
+    ADDRESS, DAEMONS, SECOND, TIMEOUT, keelson, kubectl, machine_with_kubectl, two_connected_hosts, wait_until_active,
 };
 
-const SECOND: &str = "192.0.2.2";
 const PKI: &str = "/etc/kubernetes/pki";
 
 /// Makes the kubelet certificate `file` on `machine` expire in `days` days. The CA keys are on `first`.
@@ -72,13 +71,8 @@ fn renewal_leaves_no_daemon_stopped_if_the_api_server_fails_or_it_is_killed() {
 
 #[test]
 fn certificates_renew_and_cas_rotate_under_load() {
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
-    traffic::copy_sample(directory.path());
-    let boot = |label| Machine::boot(label, &[(directory.path(), "/keelson")]);
-    let (one, two) = (boot("first"), boot("node"));
-    Machine::connect([(&one, ADDRESS), (&two, SECOND)]);
+    let (programs, one, two) = two_connected_hosts("renewal", [ADDRESS, SECOND]);
+    traffic::copy_sample(programs.path());
     keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
     keelson(&one, &format!("node add two --address {SECOND} --output /root/two.tar")).expect("a bundle");
     two.write("/root/two.tar", &one.try_run(["cat", "/root/two.tar"]).stdout);

@@ -13,7 +13,7 @@ const MIN_PREFIX: u8 = 8;
 
 /// Checks a host that is not a node yet. A node has addresses and routes in these networks by design.
 pub fn check(config: &ClusterConfig, address: Option<IpAddr>) -> Result<()> {
-    // A node that joins again may have lost its credentials.
+    // A node that joins again may have lost its credentials, and one that was set up by hand may not record its address.
     if super::this_node().is_some() || std::path::Path::new("/etc/kubernetes/pki/kubelet.kubeconfig").exists() {
         return Ok(());
     }
