@@ -52,9 +52,15 @@ const FAILURE_STATUS_PREFIX: &str = "fails: ";
 pub fn status() -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     report_version();
-    let Some(machine) = HostState::read(Path::new("/")).machine else {
+    let host = HostState::read(Path::new("/"));
+    let Some(machine) = host.machine else {
         ensure!(super::migrate::report_status() == 0, "found 1 problem(s), see above");
+        ensure!(
+            host.servers.is_empty(),
+            "this host has a node's credentials, but {CONFIG_DIR}/kubelet.env lacks --hostname-override or --node-ip, so nothing was checked; restore the file, or run `keelson init` or `keelson join` again"
+        );
         output::line("this host is not part of a cluster; run `keelson init` or `keelson join`");
+        output::line("to check the cluster of your kubeconfig, run `keelson why cluster`");
         return Ok(());
     };
     let mut problem_count = report_units(&machine);
@@ -215,8 +221,11 @@ async fn report_cluster(node_list: &mut NodeList, machine: &NodeDescription) -> 
                 problems += super::fencing::report_status(&api).await;
             }
             report_dra_authorization(node_list).await;
-            // An unreachable API is reported above.
-            problems + report_unfinished_work(node_list).await.unwrap_or(0)
+            problems
+                + report_unfinished_work(node_list).await.unwrap_or_else(|error| {
+                    output::line(format_args!("\nunfinished changes: unknown: {error:#}"));
+                    1
+                })
         }
         Err(error) => {
             output::line(format_args!("  unknown: {error:#}"));
