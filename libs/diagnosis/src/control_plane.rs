@@ -121,11 +121,14 @@ async fn candidates(
         let component = match (&problem, result) {
             (Some(problem), _) => Component::new(daemon, Health::Failing, &problem.detail),
             (None, Ok(_)) => Component::new(daemon, Health::Healthy, ""),
-            (None, Err(_)) => Component::new(
-                daemon,
-                Health::Unknown,
-                format!("The API server cannot reach port {port}."),
-            ),
+            (None, Err(_)) => {
+                let why = format!("The API server cannot reach port {port}.");
+                // A report of the whole cluster lists no components.
+                if state.is_none() {
+                    reader.unchecked(&format!("{daemon} on {}", node.name()), &why);
+                }
+                Component::new(daemon, Health::Unknown, why)
+            }
         };
         if let Some(problem) = problem {
             findings.add(problem.fix(FixAction::Open));

@@ -446,7 +446,11 @@ async fn standby_scheduler_is_down_only_if_another_responds() {
     let refused = json!({"code": 503, "message": REFUSED});
     for (first, expected, health) in [
         (json!("ok"), "DaemonRefusesProbe", Health::Failing),
-        (refused.clone(), "", Health::Unknown),
+        (
+            refused.clone(),
+            "?kube-scheduler on one ?kube-scheduler on two",
+            Health::Unknown,
+        ),
     ] {
         let cluster = json!({
             "nodes": [node("True"), second],
