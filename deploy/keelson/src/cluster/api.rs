@@ -60,6 +60,14 @@ pub fn is_not_found(error: &anyhow::Error) -> bool {
     status_code(error) == Some(404)
 }
 
+/// Adds a next step to the error of a command's first request, unless an API server has responded.
+pub fn advise_if_unreachable(error: anyhow::Error) -> anyhow::Error {
+    if error.is::<ApiStatusError>() {
+        return error;
+    }
+    anyhow!("{error:#}; check the kubeconfig's server, and run `keelson status` on a control plane node")
+}
+
 /// Whether an error is a 409 response.
 pub fn is_already_exists(error: &anyhow::Error) -> bool {
     status_code(error) == Some(409)

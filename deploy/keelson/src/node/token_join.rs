@@ -150,6 +150,7 @@ async fn request_client_certificate(api: &ApiClient, name: &str, own: Option<&st
     output::line(
         "stopping the kubelet: this node can rejoin after 40 seconds without a heartbeat; its pods keep running",
     );
+    output::line("if you interrupt this command, run it again or start the kubelet yourself");
     let _kubelet = PausedUnit::stop("kubelet")?;
     csr::request_node_client_certificate(api, name).await
 }

@@ -15,13 +15,15 @@ use diagnosis::Json;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cluster::api::ApiClient;
+use crate::cluster::api::{ApiClient, advise_if_unreachable};
 use crate::cluster::config_store::StoredConfig;
 use crate::cluster::kubeconfig::KubeconfigFlags;
 use crate::config::ClusterConfig;
 use crate::system::block_on;
 use results::{Check, Results, Verdict};
 
+/// Enough to send the deletion. `timeout` and impatient users send two signals at once.
+const MIN_CLEANUP_TIME: Duration = Duration::from_secs(2);
 /// Requests and exec sessions in flight.
 const CONCURRENCY: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -82,7 +84,7 @@ pub fn run(arguments: &CheckArguments) -> Result<()> {
 
 async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Result<()> {
     let api = api.pinned("/api").await?.waiting_for_restarts();
-    let nodes = api.list("/api/v1/nodes", "").await?;
+    let nodes = api.list("/api/v1/nodes", "").await.map_err(advise_if_unreachable)?;
     let cluster_size = nodes.len();
     let nodes = select_nodes(nodes, &arguments.nodes)?;
     // A user may lack the permission to read it. The advice, and whether the gateway is tested, then follow the defaults.
@@ -115,9 +117,13 @@ async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Resu
         () = interrupted() => Err(anyhow::anyhow!("interrupted")),
         _ = hangup.recv() => Err(anyhow::anyhow!("interrupted")),
     };
+    let interrupted_again = async {
+        tokio::time::sleep(MIN_CLEANUP_TIME).await;
+        interrupted().await;
+    };
     tokio::select! {
         () = namespace::delete(&run) => results.print(Check::Cleanup),
-        () = interrupted() => bail!("interrupted; if the namespace {namespace} remains, delete it"),
+        () = interrupted_again => bail!("interrupted; if the namespace {namespace} remains, delete it"),
     }
     outcome?;
     let failed = results.failed_checks();
