@@ -47,6 +47,16 @@ pub fn start(fleet: &Fleet) {
     }
 }
 
+/// Every client still runs, and the namespaces that one of them deletes go away.
+pub fn check(fleet: &Fleet) {
+    for name in LOOPS {
+        run(&fleet.workstation, &format!("systemctl is-active {name}"));
+    }
+    let has_churned = "find churned -mmin -2 | grep .
+        namespaces=$(kubectl get namespaces); ! grep 'churn-.* Terminating' <<<$namespaces";
+    wait_for(&fleet.workstation, has_churned, RECOVERY_TIMEOUT);
+}
+
 /// Returns the times at which a request failed twice in a row, and forgets them.
 pub fn take_failed_requests(fleet: &Fleet) -> String {
     run(&fleet.workstation, "cat failed-requests; : >failed-requests")

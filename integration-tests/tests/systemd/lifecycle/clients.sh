@@ -51,7 +51,7 @@ write_objects() {
 churn_namespaces() {
     for ((number = 1; ; number++)); do
         kubectl --request-timeout=10s create namespace churn-$number
-        kubectl --request-timeout=10s create service clusterip web --tcp=80 --namespace churn-$number
+        kubectl --request-timeout=10s create service clusterip web --tcp=80 --namespace churn-$number && touch churned
         kubectl --request-timeout=10s delete namespace churn-$number --wait=false
         sleep 30
     done

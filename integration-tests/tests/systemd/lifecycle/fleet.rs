@@ -15,6 +15,8 @@ use crate::{traffic, volume_backup};
 
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_mins(15);
 pub const BACKUP_INTERVAL: Duration = Duration::from_mins(2);
+/// Of events and join tokens.
+pub const TTL: Duration = Duration::from_mins(2);
 /// The directories of packages below `/keelson`, oldest first.
 pub const BUILDS: [&str; 3] = ["released", "old", "new"];
 
@@ -23,6 +25,8 @@ loadBalancer: {pools: [10.0.0.200-10.0.0.210]}
 ";
 const KUBELET_SETTINGS: &str =
     "evictionHard: {nodefs.available: 1Gi}, evictionPressureTransitionPeriod: 10s, imageGCHighThresholdPercent: 100";
+/// The `passphrase` of [`NEW_SETTINGS`].
+pub const PASSPHRASE: &str = "secret";
 /// These need release 0.3.0.
 const NEW_SETTINGS: &str = "fastFailover: true
 backup:
@@ -198,7 +202,10 @@ impl Fleet {
                 "{NEW_SETTINGS}certificateLifetime: {}s\n",
                 CERTIFICATE_LIFETIME.as_secs()
             );
-            file += &format!("extraArgs: {{kube-apiserver: {{event-ttl: 2m}}, {extra_flags}}}\n");
+            file += &format!(
+                "extraArgs: {{kube-apiserver: {{event-ttl: {}s}}, {extra_flags}}}\n",
+                TTL.as_secs()
+            );
         }
         file += "hosts:\n";
         for (id, host) in &self.hosts {

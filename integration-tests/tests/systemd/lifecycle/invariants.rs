@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::fleet::{BACKUP_INTERVAL, address, name};
 use super::plan::{HostId, Role};
-use super::{RECOVERY_TIMEOUT, Run, retry, wait_for};
+use super::{RECOVERY_TIMEOUT, Run, clients, retry, wait_for};
 use crate::DAEMONS;
 use crate::cluster_config::run;
 use crate::machine::Machine;
@@ -19,6 +19,10 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(150);
 const MEASURES: [(&str, u64); 3] = [("KiB of memory", 40_000), ("descriptors", 60), ("threads", 30)];
 const MEASURE: &str = r"awk '/RssAnon/ {print $2}' status; ls fd | wc -l; ls task | wc -l";
 const SERIES_ALLOWANCE: u64 = 3000;
+/// In the order of [`DAEMONS`].
+const METRICS_PORTS: [u16; 6] = [6443, 10257, 10259, 10250, 10249, 10254];
+/// The scheduled and manual ones within `keepAllFor`, and the first ones of two days.
+const MAX_VOLUME_BACKUPS: usize = 6;
 
 /// The first value of each measure, by daemon.
 #[derive(Default)]
@@ -45,9 +49,11 @@ impl Run {
     pub fn check_invariants(&mut self) {
         self.check_workloads();
         self.check_histories();
+        clients::check(&self.fleet);
         self.check_status();
         if self.fleet.has_new_settings {
             self.check_backups();
+            self.check_expiry();
             self.check_growth();
         }
     }
@@ -65,7 +71,7 @@ impl Run {
         }
     }
 
-    /// Every gateway serves, and every kubelet still gets a pod's changes and new tokens.
+    /// Every node is Ready, every gateway serves, and a web pod's token is valid.
     fn check_workloads(&self) {
         let server = self.fleet.control_plane();
         for id in self.fleet.running() {
@@ -109,7 +115,8 @@ impl Run {
         for id in self.fleet.running() {
             let machine = self.fleet.machine(id);
             if self.fleet.powered_off().is_none() || self.fleet.hosts[&id].role == Role::Worker {
-                wait_for(machine, "keelson status", STATUS_TIMEOUT);
+                // One success would hide a false alarm that comes and goes.
+                wait_for(machine, "keelson status; sleep 1; keelson status", STATUS_TIMEOUT);
                 continue;
             }
             retry("the host that is off as the only problem", STATUS_TIMEOUT, || {
@@ -125,32 +132,31 @@ impl Run {
         let minutes = 3 * BACKUP_INTERVAL.as_secs() / 60;
         let is_recent = format!("find /srv/s3/backups/prod -maxdepth 1 -name 'keelson-*' -mmin -{minutes} | grep .");
         wait_for(&self.fleet.workstation, &is_recent, RECOVERY_TIMEOUT);
+        let are_pruned = format!(
+            "cd /srv/s3/backups/prod; shopt -s nullglob; ls -d keelson-*; backups=(keelson-*); test ${{#backups[@]}} -le 2
+            for repository in volumes/*/*/*/snapshots; do
+                ls -l $repository; test $(ls $repository | wc -l) -le {MAX_VOLUME_BACKUPS}
+            done"
+        );
+        wait_for(&self.fleet.workstation, &are_pruned, RECOVERY_TIMEOUT);
     }
 
     fn check_growth(&mut self) {
         for id in self.fleet.running() {
             let machine = self.fleet.machine(id);
-            let daemons = match self.fleet.hosts[&id].role {
-                Role::ControlPlane => &DAEMONS[..],
-                Role::Worker => &DAEMONS[3..],
+            let first = match self.fleet.hosts[&id].role {
+                Role::ControlPlane => 0,
+                Role::Worker => 3,
             };
-            for daemon in daemons {
+            for (daemon, port) in DAEMONS.into_iter().zip(METRICS_PORTS).skip(first) {
                 let script = format!("cd /proc/$(systemctl show --value -p MainPID {daemon}); {MEASURE}");
                 let values = wait_for(machine, &script, RECOVERY_TIMEOUT);
                 for (measure, value) in MEASURES.into_iter().zip(values.lines()) {
                     self.baselines
                         .check(id, daemon, measure, value.parse().expect("a number"));
                 }
-            }
-            let mut paths = vec![("kubelet", format!("/api/v1/nodes/{}/proxy/metrics", name(id)))];
-            if self.fleet.hosts[&id].role == Role::ControlPlane {
-                paths.push((
-                    "kube-apiserver",
-                    format!("/metrics --server=https://{}:6443", address(id)),
-                ));
-            }
-            for (daemon, path) in paths {
-                let script = format!("kubectl get --raw {path} | grep -vc '^#'");
+                let server = address(id);
+                let script = format!("kubectl --server=https://{server}:{port} get --raw /metrics | grep -vc '^#'");
                 let series = wait_for(self.fleet.control_plane(), &script, RECOVERY_TIMEOUT);
                 let series = series.trim().parse().expect("a number");
                 self.baselines
@@ -159,7 +165,7 @@ impl Run {
         }
     }
 
-    /// Disconnects one of three control-plane nodes until a write through another has succeeded.
+    /// Disconnects one of three control-plane nodes until the virtual IP takes a write and the web application serves.
     pub fn check_failover(&self, turn: usize) {
         let control_planes = self.fleet.control_planes();
         if control_planes.len() < 3 {
@@ -169,10 +175,14 @@ impl Run {
         let witness = control_planes[(turn + 1) % control_planes.len()];
         run(&self.fleet.workstation, &format!("ip link set port{lost} nomaster"));
         let write = format!(
-            "kubectl --server=https://{}:6443 --request-timeout=5s annotate --overwrite namespace history turn={turn}",
-            address(witness)
+            "kubectl --server=https://10.0.0.100:6443 --request-timeout=5s annotate --overwrite namespace history turn={turn}"
         );
         wait_for(self.fleet.machine(witness), &write, RECOVERY_TIMEOUT);
+        wait_for(
+            &self.fleet.workstation,
+            "bash clients.sh get_page 10.0.0.205",
+            RECOVERY_TIMEOUT,
+        );
         run(&self.fleet.workstation, &format!("ip link set port{lost} master host0"));
     }
 }

@@ -2,6 +2,7 @@
 //! certificates, tokens and backups expire within minutes.
 
 mod clients;
+mod expiry;
 mod fleet;
 mod invariants;
 mod plan;
@@ -11,6 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
 use clients::History;
+use expiry::ExpiringObjects;
 use fleet::{CERTIFICATE_LIFETIME, Fleet};
 use invariants::Baselines;
 use plan::{Action, FIRST_CONTROL_PLANE, FIRST_WORKER, Role, Step};
@@ -27,6 +29,7 @@ struct Run {
     rows: History,
     objects: History,
     baselines: Baselines,
+    expiring: Option<ExpiringObjects>,
 }
 
 #[track_caller]
@@ -74,9 +77,12 @@ impl Run {
 
     /// On a fast machine, the steps end before the certificates have expired three times.
     fn outlast_certificates(&mut self, short_since: Instant) {
+        clients::take_failed_requests(&self.fleet);
         while short_since.elapsed() < 3 * CERTIFICATE_LIFETIME {
             std::thread::sleep(Duration::from_mins(1));
             self.check_invariants();
+            let failures = clients::take_failed_requests(&self.fleet);
+            assert!(failures.is_empty(), "requests failed at\n{failures}");
         }
     }
 }
@@ -86,12 +92,14 @@ fn cluster_survives_a_year_of_operation() {
     let seed = env_number("KEELSON_SEED", 0);
     let only = std::env::var("KEELSON_SCENARIOS").unwrap_or_default();
     let only = Vec::from_iter(only.split([',', ' ']).filter(|name| !name.is_empty()));
-    let plan = plan::draw(seed, env_number("KEELSON_CASES", 1), &only);
+    let rounds = env_number("KEELSON_CASES", 1);
+    let plan = plan::draw(seed, rounds, &only);
     let mut run = Run {
         fleet: Fleet::new(plan.starts_from_release),
         rows: History::new("rows"),
         objects: History::new("objects"),
         baselines: Baselines::default(),
+        expiring: None,
     };
     let started = Instant::now();
     let mut begun = 0;
@@ -115,7 +123,7 @@ fn cluster_survives_a_year_of_operation() {
     if let Err(panic) = outcome {
         run.fleet.print_journals();
         eprintln!(
-            "to repeat: make test-full PART=lifecycle SEED={seed} ONLY={}",
+            "to repeat: make test-full PART=lifecycle SEED={seed} CASES={rounds} ONLY={}",
             only.join(",")
         );
         for step in &plan.steps[..begun] {

@@ -1,5 +1,6 @@
 //! Draws the steps of a run from its seed. No I/O.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -69,7 +70,7 @@ pub struct Plan {
     pub steps: Vec<Step>,
 }
 
-/// A round has each of these once.
+/// A round has each of these at least once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Task {
     ReplaceControlPlane,
@@ -89,6 +90,12 @@ enum Task {
     Check,
 }
 
+impl Task {
+    fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
 /// The tasks that an operator can do while a worker is off.
 const TASKS_DURING_OUTAGE: [Task; 5] = [
     Task::ChangeConfig,
@@ -97,10 +104,13 @@ const TASKS_DURING_OUTAGE: [Task; 5] = [
     Task::MoveVolume,
     Task::Reboot,
 ];
-const OTHER_TASKS: [Task; 9] = [
+const OTHER_TASKS: [Task; 11] = [
     Task::ReplaceControlPlane,
     Task::ReplaceWorker,
     Task::Upgrade,
+    // The CAs and the service account key last ten years, so only a rotation ends them.
+    Task::RotateCa,
+    Task::RotateCa,
     Task::RotateCa,
     Task::CutPower,
     Task::FillDisk,
@@ -122,6 +132,11 @@ struct Planner {
 
 /// `only` names the tasks to keep, in lowercase. If it is empty, all are kept.
 pub fn draw(seed: u64, rounds: u64, only: &[&str]) -> Plan {
+    let all_tasks = OTHER_TASKS.iter().chain(&TASKS_DURING_OUTAGE).chain(&[Task::RenewLate]);
+    let names = BTreeSet::from_iter(all_tasks.map(|task| task.name()));
+    for name in only {
+        assert!(names.contains(*name), "ONLY={name} is none of {names:?}");
+    }
     let mut planner = Planner {
         rng: StdRng::seed_from_u64(seed),
         control_planes: vec![FIRST_CONTROL_PLANE],
@@ -145,7 +160,7 @@ pub fn draw(seed: u64, rounds: u64, only: &[&str]) -> Plan {
         during_outage.shuffle(&mut planner.rng);
         tasks.extend(during_outage.split_off(3));
         tasks.shuffle(&mut planner.rng);
-        let is_kept = |task: &Task| only.is_empty() || only.contains(&format!("{task:?}").to_lowercase().as_str());
+        let is_kept = |task: &Task| only.is_empty() || only.contains(&task.name().as_str());
         // It mostly waits, as the outage does.
         during_outage.push(Task::RenewLate);
         during_outage.retain(is_kept);
@@ -277,4 +292,10 @@ fn steps_name_running_hosts_and_leave_no_original_one() {
         assert!(running.iter().all(|host| *host > FIRST_WORKER), "seed {seed}");
         assert_eq!(plan.steps, draw(seed, 2, &[]).steps);
     }
+}
+
+#[test]
+#[should_panic(expected = "ONLY=rotate-ca is none of")]
+fn unknown_task_is_refused() {
+    draw(0, 1, &["rotate-ca"]);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::clients::load_images;
-use super::fleet::{BUILDS, CERTIFICATE_LIFETIME, name};
+use super::fleet::{BUILDS, CERTIFICATE_LIFETIME, PASSPHRASE, name};
 use super::invariants::STATUS_TIMEOUT;
 use super::plan::{Action, BadSetting, HostId, Role, STEADY_WORKER, Step};
 use super::{RECOVERY_TIMEOUT, Run, retry, wait_for};
@@ -14,10 +14,14 @@ use crate::cluster_config::run;
 use crate::machine::Machine;
 use crate::manual::typed;
 use crate::packages::check_daemons;
+use crate::volume_backup::S3_SETTINGS;
 
 const CLAIM: &str = "default/data-db-0";
 /// A renewal, or a command that was killed, may hold the rollout Lease for this long.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(300);
+const LEASE_REFUSAL: &str = "is changing the cluster";
+/// What `keelson status` advises for a node's own certificates.
+const RENEWAL_ADVICE: &str = "renew them with";
 /// Ends before the API servers renew their certificates again.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -33,14 +37,17 @@ pub fn is_disruptive(action: Action) -> bool {
 /// would, but any other failure is returned.
 fn attempt(machine: &Machine, line: &str, interruption: Option<Duration>) -> Result<String, String> {
     if let Some(delay) = interruption {
-        let killed = format!("timeout --signal=KILL {} {line}", delay.as_secs_f32());
+        let seconds = delay.as_secs_f32();
+        let killed = format!("timeout --signal=KILL {seconds} {line} || {{ echo \"exit status $?\"; false; }}");
         match typed(machine, &killed) {
-            Ok(output) => return Ok(output),
-            Err(output) => eprintln!("$ {output}"),
+            Err(output) if output.contains("exit status 137") || output.contains(LEASE_REFUSAL) => {
+                eprintln!("$ {output}");
+            }
+            outcome => return outcome,
         }
     }
     retry("the rollout Lease", LEASE_TIMEOUT, || match typed(machine, line) {
-        Err(error) if error.contains("is changing the cluster") => Err(error),
+        Err(error) if error.contains(LEASE_REFUSAL) => Err(error),
         outcome => Ok(outcome),
     })
 }
@@ -62,9 +69,28 @@ fn sleep_until(time: Timestamp) {
     std::thread::sleep(time.duration_since(Timestamp::now()).try_into().unwrap_or_default());
 }
 
-fn assert_status_fails(machine: &Machine) {
-    let output = wait_for(machine, "! keelson status 2>&1", STATUS_TIMEOUT);
-    eprintln!("$ keelson status\n{output}");
+/// Waits until `keelson status` fails with a line that matches the extended regular expression.
+fn assert_status_fails(machine: &Machine, cause: &str) {
+    let script = format!(
+        "if keelson status >/run/status 2>&1; then exit 1; fi; cat /run/status
+        grep -q 'problem(s)' /run/status; grep -qE '{cause}' /run/status"
+    );
+    eprintln!("$ keelson status\n{}", wait_for(machine, &script, STATUS_TIMEOUT));
+}
+
+/// Matches the lines in which another node's `keelson status` blames this host.
+fn problem_of(host: HostId) -> String {
+    format!("^  {0} .* not (ready|responding)|: Node {0} ", name(host))
+}
+
+/// Takes a backup as the timer does. Returns the arguments with which `keelson restore` reads it from S3.
+fn upload_backup(machine: &Machine, interruption: Option<Duration>) -> String {
+    let output = attempt(machine, "keelson backup", interruption).unwrap_or_else(|error| panic!("{error}"));
+    let url = output.lines().find_map(|line| line.strip_suffix(": uploaded"));
+    let url = url.unwrap_or_else(|| panic!("no upload: {output}"));
+    machine.write("s3.yaml", S3_SETTINGS.as_bytes());
+    machine.write("passphrase", PASSPHRASE.as_bytes());
+    format!("{url} --s3-config s3.yaml --passphrase-file passphrase")
 }
 
 impl Run {
@@ -97,7 +123,7 @@ impl Run {
                 let mut hosts = self.fleet.running();
                 hosts.sort_by_key(|id| self.fleet.hosts[id].role == Role::ControlPlane);
                 for id in hosts {
-                    command(self.fleet.machine(id), "keelson upgrade --back", None);
+                    command(self.fleet.machine(id), "keelson upgrade --back", interruption);
                 }
                 self.assert_build();
             }
@@ -112,10 +138,10 @@ impl Run {
                 let target = if is_there { self.host_besides(host) } else { host };
                 self.move_database(target, interruption);
             }
-            Action::Reboot(host) => self.reboot(host),
+            Action::Reboot(host) => self.reboot(host, interruption),
             Action::CutPower(host) => {
                 self.fleet.power_off(host);
-                assert_status_fails(self.fleet.control_plane());
+                assert_status_fails(self.fleet.control_plane(), &problem_of(host));
                 self.fleet.power_on(host);
             }
             Action::FillDisk(host) => self.fill_disk(host),
@@ -131,7 +157,7 @@ impl Run {
                 run(self.fleet.machine(host), "systemctl stop kube-proxy");
                 self.fleet.power_off(host);
             }
-            Action::RenewLate => self.renew_late(),
+            Action::RenewLate => self.renew_late(interruption),
             Action::PowerOn(host) => self.rejoin(host, interruption),
             Action::Check => command(self.fleet.control_plane(), "keelson check --timeout 30", interruption),
         }
@@ -192,7 +218,7 @@ impl Run {
             &format!(" --remove {} --move-volumes-to {target}", name(host)),
             interruption,
         );
-        command(&removed.machine, "keelson reset --yes", None);
+        command(&removed.machine, "keelson reset --yes", interruption);
     }
 
     fn lose(&mut self, host: HostId, interruption: Option<Duration>) {
@@ -203,14 +229,18 @@ impl Run {
         command(
             self.fleet.control_plane(),
             &format!("keelson volume backup {CLAIM}"),
-            None,
+            interruption,
         );
         self.fleet.hosts.remove(&host);
         self.rows.discard_all_but(&self.fleet, &backed_up);
 
         let server = self.fleet.control_plane();
-        assert_status_fails(server);
-        command(server, &format!("keelson node remove {} --force", name(host)), None);
+        assert_status_fails(server, &problem_of(host));
+        command(
+            server,
+            &format!("keelson node remove {} --force", name(host)),
+            interruption,
+        );
         command(server, "keelson volume restore --lost --yes", interruption);
         self.apply("", None);
     }
@@ -237,7 +267,12 @@ impl Run {
     fn restore(&mut self, host: HostId, interruption: Option<Duration>) {
         let backed_up = self.objects.acknowledged(&self.fleet);
         let machine = self.fleet.machine(host);
-        command(machine, "keelson backup --output /root/backup", None);
+        let source = if host % 2 == 0 {
+            command(machine, "keelson backup --output /root/backup", None);
+            "/root/backup".to_owned()
+        } else {
+            upload_backup(machine, interruption)
+        };
         let mut others = self.fleet.control_planes();
         others.retain(|id| *id != host);
         for id in &others {
@@ -247,22 +282,22 @@ impl Run {
             );
         }
         self.objects.discard_all_but(&self.fleet, &backed_up);
-        command(machine, "keelson restore /root/backup --replace", interruption);
-        run(machine, "rm /root/backup");
+        command(machine, &format!("keelson restore {source} --replace"), interruption);
+        run(machine, "rm -f /root/backup");
         for id in others {
             run(self.fleet.machine(id), "systemctl start kube-apiserver");
         }
     }
 
     /// The test powers a host on again, because its container exits instead.
-    fn reboot(&mut self, host: HostId) {
+    fn reboot(&mut self, host: HostId, interruption: Option<Duration>) {
         self.move_database_away(host);
         let server = self.fleet.control_planes().into_iter().find(|id| *id != host);
         let server = server.expect("another control plane");
         let line = format!("keelson node reboot {} --yes{}", name(host), self.fleet.skip_flag());
         let mut rebooting = self.fleet.hosts.remove(&host).expect("a host");
         std::thread::scope(|scope| {
-            let command = scope.spawn(|| command(self.fleet.machine(server), &line, None));
+            let command = scope.spawn(|| command(self.fleet.machine(server), &line, interruption));
             while !command.is_finished() {
                 if rebooting.machine.has_shut_down() {
                     rebooting.power_on(host, &self.fleet.workstation);
@@ -284,8 +319,11 @@ impl Run {
                 systemctl daemon-reload; systemctl stop {daemon}; systemctl start --no-block {daemon}"
             ),
         );
-        assert_status_fails(machine);
-        assert_status_fails(self.fleet.control_plane_besides(host));
+        assert_status_fails(
+            machine,
+            &format!("^  {daemon} +(activating|failed|inactive|not running)"),
+        );
+        assert_status_fails(self.fleet.control_plane_besides(host), &problem_of(host));
         run(
             machine,
             &format!("rm {directory}/broken.conf; systemctl daemon-reload; systemctl restart {daemon}"),
@@ -298,16 +336,19 @@ impl Run {
             machine,
             "fallocate --length 1T /root/filler || cat /dev/zero >>/root/filler || true",
         );
-        assert_status_fails(self.fleet.control_plane_besides(host));
+        assert_status_fails(self.fleet.control_plane_besides(host), &problem_of(host));
         run(machine, "rm /root/filler");
         // The kubelet has deleted them to free space, and there is no registry.
-        let has_space = format!("! kubectl describe node {} | grep disk-pressure", name(host));
+        let has_space = format!(
+            "node=$(kubectl describe node {}); ! grep disk-pressure <<<$node",
+            name(host)
+        );
         wait_for(self.fleet.control_plane_besides(host), &has_space, RECOVERY_TIMEOUT);
         load_images(machine);
     }
 
     /// With equal lifetimes, the API servers' own renewals would close the worker's connections before they expire.
-    fn renew_late(&self) {
+    fn renew_late(&self, interruption: Option<Duration>) {
         let worker = self.fleet.machine(STEADY_WORKER);
         run(worker, "systemctl disable --now keelson-renew.timer");
         let is_idle = "! systemctl is-active keelson-renew.service | grep activating";
@@ -315,10 +356,10 @@ impl Run {
         let expiry = expiry_of(&run(worker, "cat /etc/kubernetes/pki/kubelet-client.crt"));
         sleep_until(expiry - CERTIFICATE_LIFETIME / 3);
         for id in self.fleet.control_planes() {
-            command(self.fleet.machine(id), "keelson pki renew", None);
+            command(self.fleet.machine(id), "keelson pki renew", interruption);
         }
         sleep_until(expiry - CERTIFICATE_LIFETIME / 6);
-        assert_status_fails(worker);
+        assert_status_fails(worker, RENEWAL_ADVICE);
         run(worker, "systemctl enable --now keelson-renew.timer");
         sleep_until(expiry);
         for (namespace, prefix) in [("kube-node-lease", ""), ("kube-system", "kube-proxy-")] {
@@ -344,7 +385,7 @@ impl Run {
         std::thread::sleep(CERTIFICATE_LIFETIME.saturating_sub(off_since.elapsed()));
         self.fleet.power_on(host);
         let (machine, server) = (self.fleet.machine(host), self.fleet.control_plane());
-        assert_status_fails(machine);
+        assert_status_fails(machine, RENEWAL_ADVICE);
         let join = wait_for(server, "keelson token create --ttl 5m", RECOVERY_TIMEOUT);
         command(machine, join.trim(), interruption);
         wait_for(server, &format!("kubectl uncordon {}", name(host)), RECOVERY_TIMEOUT);
