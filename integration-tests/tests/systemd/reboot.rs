@@ -82,8 +82,23 @@ fn five_hosts_reboot_without_a_failed_request() {
         &format!("{} --timeout 1s", commands[1]),
         "again to resume",
     );
+    run(
+        &workstation,
+        &format!("{} >killed 2>&1 </dev/null & echo $! >pid", commands[1]),
+    );
+    while !hosts[3].has_shut_down() {
+        run(&workstation, "kill -0 $(cat pid) || ! cat killed");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    run(&workstation, "kill -9 $(cat pid)");
     std::thread::scope(|scope| {
-        let command = scope.spawn(|| run(&workstation, &format!("{} --timeout 4m", commands[1])));
+        let command = scope.spawn(|| {
+            run(
+                &workstation,
+                &format!("{} --timeout 4m 2>&1 | tee resumed", commands[1]),
+            )
+        });
+        wait_for(&workstation, "cat resumed", "worker-1: waiting for its reboot");
         assert_eq!(
             serve_reboots(&workstation, &mut hosts, |_| command.is_finished()),
             [3, 4, 1, 2]

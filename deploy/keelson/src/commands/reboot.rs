@@ -147,6 +147,13 @@ impl Reboot<'_> {
             ));
         }
         let config = StoredConfig::read(&self.api).await?.unwrap_or_default().current.config;
+        if let Some(current) = &run.current
+            && let Some(node) = nodes.iter().find(|node| node.name == current.node)
+            && !arguments.dry_run
+        {
+            let host = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
+            self.wait_if_rebooting(&host, &current.mark).await?;
+        }
         let hosts = in_parallel(&nodes, |node| {
             let remote = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
             // A node reports its own address, and could name another's.
@@ -171,6 +178,27 @@ impl Reboot<'_> {
             self.check_quorum(host).await?;
         }
         Ok(hosts)
+    }
+
+    /// An interrupted run may have left its node in the middle of the reboot.
+    async fn wait_if_rebooting(&self, host: &Remote, mark: &RebootMark) -> Result<()> {
+        let Err(error) = host.probe(false) else {
+            return Ok(());
+        };
+        let name = &host.name;
+        self.progress.step(format_args!("{error:#}"));
+        self.progress
+            .step(format_args!("{name}: waiting for its reboot to end"));
+        retry(self.arguments.timeout, async || {
+            // Until the Node shows the new boot, the host would be rebooted again.
+            let node = self.api.get(&format!("/api/v1/nodes/{name}")).await?;
+            ensure!(
+                mark.has_rebooted(&node),
+                "{name} has not come back; add --skip, or run `keelson node reboot --cancel`"
+            );
+            host.probe(false).map(drop)
+        })
+        .await
     }
 
     async fn check_quorum(&self, host: &Remote) -> Result<()> {
