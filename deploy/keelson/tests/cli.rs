@@ -81,6 +81,24 @@ const WITH_PKI: &str = r#"set -e; cd "$(mktemp -d)"; trap 'rm -r "$PWD"' EXIT
     keelson pki init --dir . --control-plane one=127.0.0.1 >&2"#;
 
 #[test]
+fn unreachable_api_server_comes_with_a_next_step() {
+    // A socket that is bound but does not listen refuses connections.
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+    let port = socket.local_addr().expect("its address").port();
+    for command in ["why cluster", "why pod/web", "check"] {
+        let (code, output) = bash(&format!(
+            "{WITH_PKI}; sed -i s/:6443/:{port}/ admin.kubeconfig; keelson {command} --kubeconfig admin.kubeconfig 2>&1"
+        ));
+        assert_eq!(code, 1, "{command}");
+        assert!(
+            output.contains("run `keelson status` on a control plane node"),
+            "{output}"
+        );
+    }
+}
+
+#[test]
 fn kubeconfig_key_is_in_sec1_form_also_after_renewal() {
     let check =
         r#"grep client-key-data admin.kubeconfig | cut -d'"' -f4 | base64 -d | cmp - <(openssl ec -in admin.key)"#;

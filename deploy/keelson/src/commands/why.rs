@@ -10,7 +10,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use diagnosis::Json;
 use serde_json::Value;
 
-use crate::cluster::api::{ApiClient, status_code};
+use crate::cluster::api::{ApiClient, advise_if_unreachable, status_code};
 use crate::cluster::kubeconfig::KubeconfigFlags;
 use crate::system::{block_on, output};
 use kinds::ApiKind;
@@ -69,6 +69,7 @@ async fn answer(api: &ApiClient, question: &Question<'_>, namespace: Option<&str
         diagnosis::is_plain_name(own_namespace),
         "invalid namespace {own_namespace:?}"
     );
+    api.pinned("/api").await.map_err(advise_if_unreachable)?;
     let search_scope = async || {
         if namespace.is_some() || is_confined(api).await {
             own_namespace

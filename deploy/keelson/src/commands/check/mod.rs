@@ -83,8 +83,12 @@ pub fn run(arguments: &CheckArguments) -> Result<()> {
 }
 
 async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Result<()> {
-    let api = api.pinned("/api").await?.waiting_for_restarts();
-    let nodes = api.list("/api/v1/nodes", "").await.map_err(advise_if_unreachable)?;
+    let api = api
+        .pinned("/api")
+        .await
+        .map_err(advise_if_unreachable)?
+        .waiting_for_restarts();
+    let nodes = api.list("/api/v1/nodes", "").await?;
     let cluster_size = nodes.len();
     let nodes = select_nodes(nodes, &arguments.nodes)?;
     // A user may lack the permission to read it. The advice, and whether the gateway is tested, then follow the defaults.

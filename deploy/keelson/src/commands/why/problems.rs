@@ -10,7 +10,7 @@ use hyper::Method;
 use jiff::Timestamp;
 
 use super::kinds::ApiKind;
-use crate::cluster::api::{ApiClient, ApiStatusError, advise_if_unreachable};
+use crate::cluster::api::{ApiClient, ApiStatusError};
 
 const LOG_LINES: usize = 5;
 
@@ -65,7 +65,7 @@ pub async fn of_cluster(api: &ApiClient, namespace: &str) -> Result<String> {
 
 pub async fn diagnose(api: &ApiClient, scope: &Scope<'_>) -> Result<Report> {
     // With several servers, a proxied 503 would be repeated on each.
-    let server = api.pinned("/api").await.map_err(advise_if_unreachable)?;
+    let server = api.pinned("/api").await?;
     Ok(diagnosis::diagnose(&server, scope, Timestamp::now()).await)
 }
 
