@@ -43,6 +43,11 @@ fn running_init_again_loses_nothing() {
     init("one", ADDRESS).expect("a cluster");
     kubectl(&machine, "create secret generic kept --from-literal=a=b");
 
+    eprintln!("--- a node that has lost its flags does not look healthy");
+    machine.run(["mv", "/etc/kubernetes/kubelet.env", "/root/kubelet.env"]);
+    refused(keelson(&machine, "status"), "so nothing was checked");
+    machine.run(["mv", "/root/kubelet.env", "/etc/kubernetes/kubelet.env"]);
+
     eprintln!("--- another name does not harm the control plane");
     let server = machine.property("kube-apiserver", "MainPID");
     refused(init("other", ADDRESS), "this host is already set up as node one");
