@@ -267,7 +267,7 @@ impl Run {
     fn restore(&mut self, host: HostId, interruption: Option<Duration>) {
         let backed_up = self.objects.acknowledged(&self.fleet);
         let machine = self.fleet.machine(host);
-        let source = if host % 2 == 0 {
+        let source = if host.is_multiple_of(2) {
             command(machine, "keelson backup --output /root/backup", None);
             "/root/backup".to_owned()
         } else {
