@@ -180,7 +180,9 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
             // Other failures are those of the caller or the API server, not of this node.
             let has_address = !node["status"]["addresses"].items().is_empty();
             if has_address && (error.is_timeout() || matches!(error.code, 500 | 502 | 503)) {
-                findings.add(unreachable_kubelet(&node, error));
+                let problem = unreachable_kubelet(&node, error);
+                mark_kubelet_failing(&problem, findings);
+                findings.add(problem);
             }
         });
         let Ok(Some(KubeletCertificates { seconds, notice })) = certificates else {
@@ -194,6 +196,15 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
                 "Run `keelson pki renew` on the node. `systemctl status keelson-renew` shows why renewal failed.",
             ));
         }
+    }
+}
+
+/// Its Node is still Ready, so the rules took it for healthy.
+fn mark_kubelet_failing(problem: &Problem, findings: &mut Findings) {
+    let mut kubelets = findings.components.iter_mut().filter(|part| part.name == "kubelet");
+    if let Some(kubelet) = kubelets.find(|part| part.object.as_ref() == Some(&problem.object)) {
+        kubelet.health = Health::Failing;
+        kubelet.detail.clone_from(&problem.detail);
     }
 }
 

@@ -424,6 +424,22 @@ async fn ready_node_with_an_unreachable_kubelet_is_a_problem() {
 }
 
 #[tokio::test]
+async fn unreachable_kubelet_is_not_listed_as_healthy() {
+    for (code, expected) in [(500, Health::Failing), (403, Health::Healthy)] {
+        let mut cluster = json!({"nodes": [node("True")], "metrics": {"code": code}});
+        cluster["nodes"][0]["status"]["addresses"] = json!([{"type": "InternalIP", "address": "10.0.0.1"}]);
+        let scope = Scope {
+            namespace: "",
+            checks: &[Check::Nodes, Check::ClusterCertificates],
+            object: None,
+        };
+        let report = diagnose(&FakeApi(cluster), &scope, Timestamp::from_second(NOW).unwrap()).await;
+        let kubelet = report.components.iter().find(|component| component.name == "kubelet");
+        assert_eq!(kubelet.unwrap().health, expected, "{code}");
+    }
+}
+
+#[tokio::test]
 async fn check_of_the_nodes_ignores_workloads() {
     let cluster = json!({"pods": [crashing(1)]});
     assert_eq!(outcome(Check::Nodes, cluster).await, "");
