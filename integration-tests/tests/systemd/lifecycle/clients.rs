@@ -57,6 +57,14 @@ pub fn check(fleet: &Fleet) {
     wait_for(&fleet.workstation, has_churned, RECOVERY_TIMEOUT);
 }
 
+/// A command that succeeds if the API server at this address accepts the token.
+pub fn call_api_with(address: &str, token: &str) -> String {
+    format!(
+        "kubectl --kubeconfig=/dev/null --server=https://{address}:6443 \
+            --certificate-authority=/etc/kubernetes/pki/ca.crt --token={token} get --raw /api"
+    )
+}
+
 /// Returns the times at which a request failed twice in a row, and forgets them.
 pub fn take_failed_requests(fleet: &Fleet) -> String {
     run(&fleet.workstation, "cat failed-requests; : >failed-requests")

@@ -2,9 +2,11 @@
 
 use std::time::Instant;
 
+use super::clients::call_api_with;
 use super::fleet::TTL;
 use super::{RECOVERY_TIMEOUT, Run, wait_for};
 
+const VIRTUAL_ADDRESS: &str = "10.0.0.100";
 const CREATE_EVENT: &str = r#"kubectl create --raw /api/v1/namespaces/history/events -f - \
     <<<'{"metadata": {"generateName": "expiry-"}, "involvedObject": {"namespace": "history"}, "reason": "Expiry"}'"#;
 const LIST_EVENTS: &str = "kubectl get events -n history --field-selector reason=Expiry -o name";
@@ -13,13 +15,6 @@ const LIST_EVENTS: &str = "kubectl get events -n history --field-selector reason
 pub struct ExpiringObjects {
     token: String,
     created: Instant,
-}
-
-fn call_api_with(token: &str) -> String {
-    format!(
-        "kubectl --kubeconfig=/dev/null --server=https://10.0.0.100:6443 \
-            --certificate-authority=/etc/kubernetes/pki/ca.crt --token={token} get --raw /api"
-    )
 }
 
 impl Run {
@@ -32,7 +27,7 @@ impl Run {
             }
             let get_verdict = format!(
                 "({} 2>&1 || true) | grep -E 'Unauthorized|APIVersions'",
-                call_api_with(token)
+                call_api_with(VIRTUAL_ADDRESS, token)
             );
             let response = wait_for(server, &get_verdict, RECOVERY_TIMEOUT);
             assert!(response.contains("Unauthorized"), "an expired token works: {response}");
@@ -43,7 +38,7 @@ impl Run {
         let join = wait_for(server, &create, RECOVERY_TIMEOUT);
         let mut words = join.split_whitespace().skip_while(|word| *word != "--token");
         let token = words.nth(1).unwrap_or_else(|| panic!("no token: {join}")).to_owned();
-        wait_for(server, &call_api_with(&token), TTL);
+        wait_for(server, &call_api_with(VIRTUAL_ADDRESS, &token), TTL);
         wait_for(server, CREATE_EVENT, RECOVERY_TIMEOUT);
         wait_for(server, &format!("{LIST_EVENTS} | grep ."), TTL);
         let created = Instant::now();

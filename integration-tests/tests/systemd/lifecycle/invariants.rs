@@ -85,12 +85,8 @@ impl Run {
         }
         let is_available = "kubectl get deployment web | grep 2/2";
         wait_for(server, is_available, RECOVERY_TIMEOUT);
-        let use_token = format!(
-            "token=$(kubectl exec deployment/web -- cat /token/token)
-            kubectl --kubeconfig=/dev/null --server=https://{}:6443 --certificate-authority=/etc/kubernetes/pki/ca.crt \
-                --token=$token get --raw /api",
-            address(self.fleet.control_planes()[0])
-        );
+        let call = clients::call_api_with(&address(self.fleet.control_planes()[0]), "$token");
+        let use_token = format!("token=$(kubectl exec deployment/web -- cat /token/token); {call}");
         wait_for(server, &use_token, RECOVERY_TIMEOUT);
     }
 
