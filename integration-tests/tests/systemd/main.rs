@@ -80,9 +80,7 @@ fn copy_binaries(directory: &Path) {
 
 /// A host with the binaries, kubectl and an address, but no cluster yet.
 fn machine_with_kubectl(label: &str) -> (tempfile::TempDir, Machine) {
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
+    let directory = programs_with_kubectl();
     let machine = Machine::boot(label, &[(directory.path(), "/keelson")]);
     machine.run(["ip", "link", "set", "lo", "up"]);
     machine.run(["ip", "address", "add", &format!("{ADDRESS}/32"), "dev", "lo"]);
@@ -91,12 +89,17 @@ fn machine_with_kubectl(label: &str) -> (tempfile::TempDir, Machine) {
 
 /// Two such hosts on one link. The directory is their `/keelson`, and must outlive them.
 fn two_connected_hosts(label: &str, addresses: [&str; 2]) -> (tempfile::TempDir, Machine, Machine) {
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
+    let directory = programs_with_kubectl();
     let [one, two] = [1, 2].map(|number| Machine::boot(&format!("{label}{number}"), &[(directory.path(), "/keelson")]));
     Machine::connect([(&one, addresses[0]), (&two, addresses[1])]);
     (directory, one, two)
+}
+
+fn programs_with_kubectl() -> tempfile::TempDir {
+    let directory = tempfile::tempdir().expect("temporary folder");
+    copy_binaries(directory.path());
+    copy_kubectl(directory.path());
+    directory
 }
 
 fn copy_kubectl(directory: &Path) {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::joining::join_commands;
 use crate::machine::Machine;
-use crate::{ADDRESS, SECOND, copy_binaries, copy_kubectl, keelson, kubectl};
+use crate::{ADDRESS, SECOND, keelson, kubectl, programs_with_kubectl};
 
 const SERVICE: &str = "apiVersion: v1
 kind: Service
@@ -38,9 +38,7 @@ resolvectl domain dns52 '~vpn.example' '~vpn.local'
 "#;
 
 pub fn programs() -> tempfile::TempDir {
-    let directory = tempfile::tempdir().expect("temporary folder");
-    copy_binaries(directory.path());
-    copy_kubectl(directory.path());
+    let directory = programs_with_kubectl();
     fs::copy("/bin/busybox", directory.path().join("busybox")).expect("copy busybox");
     directory
 }
