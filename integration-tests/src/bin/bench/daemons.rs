@@ -63,12 +63,16 @@ pub fn measure(runtime: &Runtime) -> Result<()> {
 fn memory(cluster: &Cluster, state: &str, method: &str) -> Result<()> {
     let mut values = Vec::new();
     let mut sum = 0.0;
+    let mut anonymous = 0.0;
     for daemon in DAEMONS {
-        let resident = process::proportional(cluster.pid("node-1", daemon))? as f64 / 1e6;
+        let pid = cluster.pid("node-1", daemon);
+        let resident = process::proportional(pid)? as f64 / 1e6;
+        anonymous += process::anonymous(pid)? as f64 / 1e6;
         sum += resident;
         values.push(Measurement::new(format!("{daemon}, MB"), resident, None));
     }
     values.push(Measurement::new("all, MB", sum, None));
+    values.push(Measurement::new("of which anonymous, MB", anonymous, None));
     report::print(&BenchmarkResult {
         name: &format!("memory of the daemons, {state}"),
         method: method.to_owned(),

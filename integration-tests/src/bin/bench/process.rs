@@ -55,6 +55,11 @@ pub fn proportional(pid: u32) -> Result<u64> {
     memory(pid, "smaps_rollup", "Pss:")
 }
 
+/// The resident memory that no file backs, and that the kernel therefore cannot drop, in bytes.
+pub fn anonymous(pid: u32) -> Result<u64> {
+    memory(pid, "smaps_rollup", "Anonymous:")
+}
+
 fn memory(pid: u32, file: &str, key: &str) -> Result<u64> {
     let path = format!("/proc/{pid}/{file}");
     let status = fs::read_to_string(&path).with_context(|| path.clone())?;
