@@ -5,9 +5,8 @@
 
 use super::CriClient;
 use futures_util::StreamExt as _;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 
 /// `containerd.services.events.v1.SubscribeRequest`.
@@ -35,8 +34,14 @@ const FILTERS: [&str; 3] = [
     "namespace==k8s.io,topic==\"/tasks/start\"",
 ];
 
-/// Notifies `changed` on every event until `stop`.
-pub async fn watch(runtime: CriClient, changed: Arc<Notify>, stop: CancellationToken) {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventStreamState {
+    Open,
+    Closed,
+}
+
+/// Until `stop`, sends to `changed` on every event, and when the stream opens or closes.
+pub async fn watch(runtime: CriClient, changed: Sender<EventStreamState>, stop: CancellationToken) {
     let mut cri_served = true;
     while !stop.is_cancelled() {
         if cri_served {
@@ -84,21 +89,15 @@ async fn subscribe(runtime: &CriClient) -> Result<tonic::Streaming<Envelope>, to
         .into_inner())
 }
 
-async fn drain<T>(mut events: tonic::Streaming<T>, changed: &Notify, stop: &CancellationToken) {
+async fn drain<T>(mut events: tonic::Streaming<T>, changed: &Sender<EventStreamState>, stop: &CancellationToken) {
     // Catch up on what happened before the stream opened.
-    changed.notify_one();
-    loop {
-        let next = tokio::select! {
-            next = events.next() => next,
-            () = stop.cancelled() => return,
-        };
-        match next {
-            Some(Ok(_)) => changed.notify_one(),
-            Some(Err(status)) => {
-                tracing::debug!(%status, "the event stream failed");
-                return;
-            }
-            None => return,
+    changed.send_replace(EventStreamState::Open);
+    while let Some(Some(event)) = stop.run_until_cancelled(events.next()).await {
+        if let Err(status) = event {
+            tracing::debug!(%status, "the event stream failed");
+            break;
         }
+        changed.send_replace(EventStreamState::Open);
     }
+    changed.send_replace(EventStreamState::Closed);
 }

@@ -1,9 +1,10 @@
 //! The PLEG relist: detects runtime changes by comparing one cheap listing of sandboxes and containers with the
 //! previous one.
 //!
-//! Runs immediately after an event (`events`), otherwise every second. Reports only the UIDs of changed pods.
+//! Runs after an event (`events`), and periodically. Reports only the UIDs of changed pods.
 
 use super::CriClient;
+use super::events::EventStreamState;
 use super::model::ObservedContainerState;
 use crate::metrics::Metrics;
 use daemon::health::PlanLog;
@@ -12,11 +13,18 @@ use proto::cri;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Upstream's relist period. With events, it is only a fallback.
+/// Upstream's relist period.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
+/// The period while the runtime sends events and nothing happens. It bounds the delay after a lost event.
+const QUIET_RELIST_PERIOD: Duration = Duration::from_secs(5);
+/// containerd 1.6 sends an exit event before its listing shows the exit.
+const QUIET_AFTER: Duration = Duration::from_secs(10);
+/// A relist is followed by a pause of this many times its duration. Each starting container and each exec probe causes
+/// events, which would otherwise keep a busy runtime listing without a break.
+const PAUSE_FACTOR: u32 = 9;
 /// An older relist makes the node NotReady, as in upstream's PLEG check.
 const HEALTH_THRESHOLD_SECONDS: u64 = 180;
 
@@ -57,24 +65,52 @@ impl RuntimeListing {
     }
 }
 
+/// The time from the end of one relist to the next.
+#[derive(Debug, PartialEq, Eq)]
+struct RelistDelay {
+    /// If an event arrives.
+    min: Duration,
+    /// If none does.
+    max: Duration,
+}
+
+impl RelistDelay {
+    /// `quiet_for` is the time since the last event, change or failure.
+    fn new(relist_duration: Duration, stream: EventStreamState, quiet_for: Duration) -> Self {
+        let is_quiet = stream == EventStreamState::Open && quiet_for >= QUIET_AFTER;
+        Self {
+            min: RELIST_PERIOD.min(relist_duration * PAUSE_FACTOR),
+            max: if is_quiet { QUIET_RELIST_PERIOD } else { RELIST_PERIOD },
+        }
+    }
+
+    /// Returns whether an event arrived.
+    async fn wait(&self, events: &mut watch::Receiver<EventStreamState>) -> bool {
+        tokio::time::sleep(self.min).await;
+        tokio::time::timeout(self.max - self.min, events.changed())
+            .await
+            .is_ok()
+    }
+}
+
 pub struct Relister {
-    wake: Arc<Notify>,
+    events: watch::Sender<EventStreamState>,
     last: Mutex<Instant>,
 }
 
 impl Default for Relister {
     fn default() -> Self {
         Self {
-            wake: Arc::new(Notify::new()),
+            events: watch::Sender::new(EventStreamState::Closed),
             last: Mutex::new(Instant::now()),
         }
     }
 }
 
 impl Relister {
-    /// Notifying this triggers an immediate relist.
-    pub fn trigger(&self) -> Arc<Notify> {
-        self.wake.clone()
+    /// Each value that is sent triggers a relist.
+    pub fn trigger(&self) -> watch::Sender<EventStreamState> {
+        self.events.clone()
     }
 
     /// Whether a relist has succeeded recently.
@@ -99,6 +135,8 @@ impl Relister {
         let mut seen = RuntimeListing::default();
         let plan_log = PlanLog::new("list containers", "check that the container runtime is running");
         let mut last_start: Option<Instant> = None;
+        let mut events = self.events.subscribe();
+        let mut last_activity = Instant::now();
         loop {
             if let Some(before) = last_start.replace(Instant::now()) {
                 metrics.relist_interval.observe(before.elapsed().as_secs_f64());
@@ -109,20 +147,28 @@ impl Relister {
                 Ok((sandboxes, containers)) => {
                     plan_log.succeeded();
                     let next = RuntimeListing::from_lists(&sandboxes, &containers);
-                    seen.changed_pods(&next).iter().for_each(|uid| changed(uid));
+                    for uid in seen.changed_pods(&next) {
+                        changed(&uid);
+                        last_activity = Instant::now();
+                    }
                     seen = next;
                     update_metrics(&metrics, &sandboxes, &containers);
                     *self.last.lock() = Instant::now();
                     metrics.relist_last_seen.set(jiff::Timestamp::now().as_second() as f64);
                 }
-                Err(error) => plan_log.failed(&error),
+                Err(error) => {
+                    plan_log.failed(&error);
+                    last_activity = Instant::now();
+                }
             }
             drop(attempt);
-            timer.observe_duration();
-            tokio::select! {
-                () = self.wake.notified() => {}
-                () = tokio::time::sleep(RELIST_PERIOD) => {}
-                () = stop.cancelled() => return,
+            let duration = Duration::from_secs_f64(timer.stop_and_record());
+            let delay = RelistDelay::new(duration, *events.borrow(), last_activity.elapsed());
+            let Some(has_event) = stop.run_until_cancelled(delay.wait(&mut events)).await else {
+                return;
+            };
+            if has_event {
+                last_activity = Instant::now();
             }
         }
     }
@@ -158,6 +204,36 @@ mod tests {
             labels: [(super::super::labels::POD_UID.to_owned(), uid.to_owned())].into(),
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn relists_are_rare_only_while_events_would_report_a_change() {
+        use EventStreamState::{Closed, Open};
+        for (relist_millis, stream, quiet_seconds, expected_millis) in [
+            (1, Open, 0, (9, 1000)),
+            (1, Open, 9, (9, 1000)),
+            (1, Open, 10, (9, 5000)),
+            (1, Closed, 3600, (9, 1000)),
+            (50, Open, 0, (450, 1000)),
+            (120_000, Open, 0, (1000, 1000)),
+        ] {
+            let relist = Duration::from_millis(relist_millis);
+            let delay = RelistDelay::new(relist, stream, Duration::from_secs(quiet_seconds));
+            assert_eq!((delay.min.as_millis(), delay.max.as_millis()), expected_millis);
+        }
+    }
+
+    #[tokio::test]
+    async fn events_during_a_relist_cause_one_more() {
+        let (sender, mut events) = watch::channel(EventStreamState::Open);
+        let delay = RelistDelay {
+            min: Duration::ZERO,
+            max: Duration::ZERO,
+        };
+        sender.send_replace(EventStreamState::Open);
+        sender.send_replace(EventStreamState::Open);
+        assert!(delay.wait(&mut events).await);
+        assert!(!delay.wait(&mut events).await);
     }
 
     #[test]
