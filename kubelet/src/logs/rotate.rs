@@ -5,6 +5,7 @@ use crate::isolation::KeyedSemaphore;
 use crate::runtime::{CriClient, model::ObservedContainerState};
 use anyhow::Context as _;
 use daemon::failure_log::FailureLog;
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +30,8 @@ pub async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: Cancellation
         "check that the container runtime is running and the disk has free space",
     );
     let rotations = KeyedSemaphore::default();
+    // By container ID. A log's path never changes, and asking the runtime for it costs more than the rest of a check.
+    let mut log_paths: HashMap<String, PathBuf> = HashMap::new();
     loop {
         tokio::select! {
             () = tokio::time::sleep(MONITOR_INTERVAL) => {}
@@ -42,18 +45,30 @@ pub async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: Cancellation
             }
         };
         let mut has_failed = false;
+        let mut known_paths = std::mem::take(&mut log_paths);
         for container in containers
             .iter()
             .filter(|c| ObservedContainerState::from_cri(c.state) == ObservedContainerState::Running)
         {
             let runtime = runtime.clone();
             let id = container.id.clone();
+            let known_path = known_paths.remove(&id);
             let rotation = rotations.run(id.clone(), ROTATION_TIMEOUT, async move {
-                rotate_one(&runtime, &id, policy).await
+                let path = match known_path {
+                    Some(path) => path,
+                    None => runtime.container_status(&id).await?.log_path.into(),
+                };
+                rotate_one(&runtime, &id, &path, policy).await?;
+                Ok(path)
             });
-            if let Err(error) = rotation.await.context("rotation").flatten() {
-                failure_log.failed(&format!("{}: {error:#}", container.id));
-                has_failed = true;
+            match rotation.await.context("rotation").flatten() {
+                Ok(path) => {
+                    log_paths.insert(container.id.clone(), path);
+                }
+                Err(error) => {
+                    failure_log.failed(&format!("{}: {error:#}", container.id));
+                    has_failed = true;
+                }
             }
         }
         if !has_failed {
@@ -62,14 +77,12 @@ pub async fn run(runtime: CriClient, policy: LogRotatePolicy, stop: Cancellation
     }
 }
 
-async fn rotate_one(runtime: &CriClient, id: &str, policy: LogRotatePolicy) -> anyhow::Result<()> {
-    let status = runtime.container_status(id).await?;
-    let path = PathBuf::from(&status.log_path);
+async fn rotate_one(runtime: &CriClient, id: &str, path: &Path, policy: LogRotatePolicy) -> anyhow::Result<()> {
     let Some(directory) = path.parent() else {
         // The container has no log.
         return Ok(());
     };
-    let meta = match tokio::fs::metadata(&path).await {
+    let meta = match tokio::fs::metadata(path).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             return reopen_deleted(runtime, id, directory).await;
         }
@@ -78,14 +91,14 @@ async fn rotate_one(runtime: &CriClient, id: &str, policy: LogRotatePolicy) -> a
     if meta.len() < policy.max_size {
         return Ok(());
     }
-    let rotated = rotated_name(&path, jiff::Timestamp::now());
-    tokio::fs::rename(&path, &rotated).await?;
+    let rotated = rotated_name(path, jiff::Timestamp::now());
+    tokio::fs::rename(path, &rotated).await?;
     if let Err(error) = runtime.reopen_log(id).await {
         // The container is still writing to the renamed file, so rename it back.
-        tokio::fs::rename(&rotated, &path).await?;
+        tokio::fs::rename(&rotated, path).await?;
         return Err(error.into());
     }
-    for old in excess_files(&path, policy.max_files) {
+    for old in excess_files(path, policy.max_files) {
         tokio::fs::remove_file(&old).await?;
     }
     Ok(())
