@@ -148,7 +148,7 @@ impl EvictionManager {
             let mut all = SignalObservations::new();
             let (available, total) = machine::memory();
             all.insert(EvictionSignal::Memory, observation(available, total));
-            let pods = cgroup::read(&cgroups, &cgroups.kubepods()).unwrap_or_default();
+            let pods = cgroup::read(&cgroups, &cgroups.kubepods(), StatsDetail::CpuAndMemory).unwrap_or_default();
             // The kernel rejects a limit below current usage, so pods are evicted until the configured limit can be
             // set.
             let limit = pods.limits.memory.into_iter().chain(pods_memory).min();

@@ -1,9 +1,11 @@
 //! Reads a cgroup's usage from the kernel, with the same result for v1 and v2. Values that the kernel does not report
 //! are absent.
 
+use super::StatsDetail;
+use super::cgroup_files::{CgroupDirectory, number};
 use crate::runtime::cgroups::{CgroupManager, CgroupVersion};
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// USER_HZ, as exposed to user space, is 100 on all relevant Linux platforms.
 pub(super) const TICK_NANOSECONDS: u64 = 10_000_000;
@@ -106,171 +108,165 @@ pub struct PsiLine {
 }
 
 /// `None` if the cgroup does not exist.
-pub(crate) fn read(cgroups: &CgroupManager, path: &Path) -> Option<CgroupUsage> {
-    let files = CgroupReader { cgroups, path };
-    let directory = cgroups.directory("memory", path)?;
-    directory.is_dir().then(|| match cgroups.version() {
-        CgroupVersion::V1 => files.v1(),
-        CgroupVersion::V2 => files.v2(),
-    })
+pub(crate) fn read(cgroups: &CgroupManager, path: &Path, detail: StatsDetail) -> Option<CgroupUsage> {
+    let memory = open(cgroups, "memory", path)?;
+    let controller = |name: &str| open(cgroups, name, path).unwrap_or_default();
+    let mut usage = match cgroups.version() {
+        CgroupVersion::V1 => read_v1(&memory, controller),
+        CgroupVersion::V2 => read_v2(&memory),
+    };
+    if detail == StatsDetail::All {
+        match cgroups.version() {
+            CgroupVersion::V1 => add_details_v1(&mut usage, &memory, controller),
+            CgroupVersion::V2 => add_details_v2(&mut usage, &memory),
+        }
+    }
+    Some(usage)
 }
 
 /// The PIDs in a cgroup, excluding its children.
 pub(crate) fn processes(cgroups: &CgroupManager, path: &Path) -> Vec<u32> {
-    let files = CgroupReader { cgroups, path };
-    let text = files.text("memory", "cgroup.procs").unwrap_or_default();
+    let directory = open(cgroups, "memory", path).unwrap_or_default();
+    let text = directory.text("cgroup.procs").unwrap_or_default();
     text.lines().filter_map(|line| line.trim().parse().ok()).collect()
 }
 
-/// Reads a cgroup's files by controller; v2 has them all in one directory.
-struct CgroupReader<'a> {
-    cgroups: &'a CgroupManager,
-    path: &'a Path,
+/// In v2, all controllers share one directory.
+fn open(cgroups: &CgroupManager, controller: &str, path: &Path) -> Option<CgroupDirectory> {
+    CgroupDirectory::open(&cgroups.directory(controller, path)?)
 }
 
-impl CgroupReader<'_> {
-    fn text(&self, controller: &str, file: &str) -> Option<String> {
-        let directory: PathBuf = self.cgroups.directory(controller, self.path)?;
-        std::fs::read_to_string(directory.join(file)).ok()
-    }
-
-    fn number(&self, controller: &str, file: &str) -> Option<u64> {
-        number(&self.text(controller, file)?)
-    }
-
-    fn table(&self, controller: &str, file: &str) -> Option<StatTable> {
-        self.text(controller, file).map(|text| StatTable::parse(&text))
-    }
-
-    fn v1(&self) -> CgroupUsage {
-        let cpu = self.number("cpuacct", "cpuacct.usage").map(|total| {
-            let times = self.table("cpuacct", "cpuacct.stat").unwrap_or_default();
-            let quota = self.table("cpu", "cpu.stat").unwrap_or_default();
-            CgroupCpuUsage {
-                total,
-                user: times.get("user") * TICK_NANOSECONDS,
-                system: times.get("system") * TICK_NANOSECONDS,
-                periods: quota.get("nr_periods"),
-                throttled_periods: quota.get("nr_throttled"),
-                throttled: quota.get("throttled_time"),
-            }
+fn read_v1(memory: &CgroupDirectory, controller: impl Fn(&str) -> CgroupDirectory) -> CgroupUsage {
+    let cpu_usage = controller("cpuacct")
+        .number("cpuacct.usage")
+        .map(|total| CgroupCpuUsage {
+            total,
+            ..Default::default()
         });
-        let memory = self.number("memory", "memory.usage_in_bytes").map(|usage| {
-            let stat = self.table("memory", "memory.stat").unwrap_or_default();
-            let oom = self.table("memory", "memory.oom_control").unwrap_or_default();
-            CgroupMemoryUsage {
-                usage,
-                peak: self.number("memory", "memory.max_usage_in_bytes").unwrap_or(0),
-                working_set: usage.saturating_sub(stat.get("total_inactive_file")),
-                rss: stat.get("total_rss"),
-                cache: stat.get("total_cache"),
-                mapped_file: stat.get("total_mapped_file"),
-                swap: stat.get("total_swap"),
-                faults: stat.get("total_pgfault"),
-                major_faults: stat.get("total_pgmajfault"),
-                limit_met: self.number("memory", "memory.failcnt").unwrap_or(0),
-                oom_kills: oom.get("oom_kill"),
-            }
-        });
-        let service = |file: &str| {
-            let whole = self.text("blkio", &format!("blkio.throttle.{file}_recursive"));
-            whole.or_else(|| self.text("blkio", &format!("blkio.throttle.{file}")))
-        };
-        let memory_limit = self.number("memory", "memory.limit_in_bytes").filter(is_limit);
-        let with_swap = self.number("memory", "memory.memsw.limit_in_bytes").filter(is_limit);
-        CgroupUsage {
-            cpu,
-            memory,
-            disks: disks_v1(
-                &service("io_service_bytes").unwrap_or_default(),
-                &service("io_serviced").unwrap_or_default(),
-            ),
-            tasks: self.number("pids", "pids.current"),
-            limits: CgroupLimits {
-                cpu_shares: self.number("cpu", "cpu.shares"),
-                // -1 means unlimited and parses as `None`.
-                cpu_quota: self.number("cpu", "cpu.cfs_quota_us"),
-                cpu_period: self.number("cpu", "cpu.cfs_period_us"),
-                memory: memory_limit,
-                swap: with_swap.map(|both| both.saturating_sub(memory_limit.unwrap_or(0))),
-                tasks: self.number("pids", "pids.max"),
-            },
-            pressure: None,
+    let memory_usage = memory.number("memory.usage_in_bytes").map(|usage| {
+        let stat = memory.table("memory.stat").unwrap_or_default();
+        CgroupMemoryUsage {
+            usage,
+            working_set: usage.saturating_sub(stat.get("total_inactive_file")),
+            rss: stat.get("total_rss"),
+            cache: stat.get("total_cache"),
+            mapped_file: stat.get("total_mapped_file"),
+            swap: stat.get("total_swap"),
+            faults: stat.get("total_pgfault"),
+            major_faults: stat.get("total_pgmajfault"),
+            ..Default::default()
         }
+    });
+    let memory_limit = memory.number("memory.limit_in_bytes").filter(is_limit);
+    let with_swap = memory.number("memory.memsw.limit_in_bytes").filter(is_limit);
+    CgroupUsage {
+        cpu: cpu_usage,
+        memory: memory_usage,
+        tasks: controller("pids").number("pids.current"),
+        limits: CgroupLimits {
+            memory: memory_limit,
+            swap: with_swap.map(|both| both.saturating_sub(memory_limit.unwrap_or(0))),
+            ..Default::default()
+        },
+        ..Default::default()
     }
+}
 
-    fn v2(&self) -> CgroupUsage {
-        let cpu = self.table("", "cpu.stat").map(|stat| CgroupCpuUsage {
-            total: stat.get("usage_usec") * 1000,
-            user: stat.get("user_usec") * 1000,
-            system: stat.get("system_usec") * 1000,
-            periods: stat.get("nr_periods"),
-            throttled_periods: stat.get("nr_throttled"),
-            throttled: stat.get("throttled_usec") * 1000,
-        });
-        let memory = self.number("", "memory.current").map(|usage| {
-            let stat = self.table("", "memory.stat").unwrap_or_default();
-            let events = self.table("", "memory.events").unwrap_or_default();
-            CgroupMemoryUsage {
-                usage,
-                peak: self.number("", "memory.peak").unwrap_or(0),
-                working_set: usage.saturating_sub(stat.get("inactive_file")),
-                rss: stat.get("anon"),
-                cache: stat.get("file"),
-                mapped_file: stat.get("file_mapped"),
-                swap: self.number("", "memory.swap.current").unwrap_or(0),
-                faults: stat.get("pgfault"),
-                major_faults: stat.get("pgmajfault"),
-                limit_met: events.get("max"),
-                oom_kills: events.get("oom_kill"),
-            }
-        });
-        let quota = self.text("", "cpu.max").unwrap_or_default();
-        let mut quota = quota.split_whitespace().map(number);
-        let stalls = |file: &str| self.text("", file).map(|text| ResourcePsi::parse(&text));
-        let pressure = stalls("cpu.pressure").map(|cpu| CgroupPsi {
-            cpu,
-            memory: stalls("memory.pressure").unwrap_or_default(),
-            io: stalls("io.pressure").unwrap_or_default(),
-        });
-        CgroupUsage {
-            cpu,
-            memory,
-            disks: disks_v2(&self.text("", "io.stat").unwrap_or_default()),
-            tasks: self.number("", "pids.current"),
-            limits: CgroupLimits {
-                cpu_shares: self.number("", "cpu.weight").map(weight_to_shares),
-                cpu_quota: quota.next().flatten(),
-                cpu_period: quota.next().flatten(),
-                memory: self.number("", "memory.max"),
-                swap: self.number("", "memory.swap.max"),
-                tasks: self.number("", "pids.max"),
-            },
-            pressure,
+fn add_details_v1(usage: &mut CgroupUsage, memory: &CgroupDirectory, controller: impl Fn(&str) -> CgroupDirectory) {
+    let cpu = controller("cpu");
+    if let Some(usage) = &mut usage.cpu {
+        let times = controller("cpuacct").table("cpuacct.stat").unwrap_or_default();
+        usage.user = times.get("user") * TICK_NANOSECONDS;
+        usage.system = times.get("system") * TICK_NANOSECONDS;
+        let quota = cpu.table("cpu.stat").unwrap_or_default();
+        usage.periods = quota.get("nr_periods");
+        usage.throttled_periods = quota.get("nr_throttled");
+        usage.throttled = quota.get("throttled_time");
+    }
+    if let Some(usage) = &mut usage.memory {
+        usage.peak = memory.number("memory.max_usage_in_bytes").unwrap_or(0);
+        usage.limit_met = memory.number("memory.failcnt").unwrap_or(0);
+        usage.oom_kills = memory.table("memory.oom_control").unwrap_or_default().get("oom_kill");
+    }
+    let blkio = controller("blkio");
+    let service = |file: &str| {
+        let recursive = blkio.text(&format!("blkio.throttle.{file}_recursive"));
+        recursive.or_else(|| blkio.text(&format!("blkio.throttle.{file}")))
+    };
+    usage.disks = disks_v1(
+        &service("io_service_bytes").unwrap_or_default(),
+        &service("io_serviced").unwrap_or_default(),
+    );
+    usage.limits.cpu_shares = cpu.number("cpu.shares");
+    // -1 means unlimited and parses as `None`.
+    usage.limits.cpu_quota = cpu.number("cpu.cfs_quota_us");
+    usage.limits.cpu_period = cpu.number("cpu.cfs_period_us");
+    usage.limits.tasks = controller("pids").number("pids.max");
+}
+
+fn read_v2(directory: &CgroupDirectory) -> CgroupUsage {
+    let cpu = directory.table("cpu.stat").map(|stat| CgroupCpuUsage {
+        total: stat.get("usage_usec") * 1000,
+        user: stat.get("user_usec") * 1000,
+        system: stat.get("system_usec") * 1000,
+        periods: stat.get("nr_periods"),
+        throttled_periods: stat.get("nr_throttled"),
+        throttled: stat.get("throttled_usec") * 1000,
+    });
+    let memory = directory.number("memory.current").map(|usage| {
+        let stat = directory.table("memory.stat").unwrap_or_default();
+        CgroupMemoryUsage {
+            usage,
+            working_set: usage.saturating_sub(stat.get("inactive_file")),
+            rss: stat.get("anon"),
+            cache: stat.get("file"),
+            mapped_file: stat.get("file_mapped"),
+            swap: directory.number("memory.swap.current").unwrap_or(0),
+            faults: stat.get("pgfault"),
+            major_faults: stat.get("pgmajfault"),
+            ..Default::default()
         }
+    });
+    let pressure = read_psi(directory, "cpu.pressure").map(|cpu| CgroupPsi {
+        cpu,
+        memory: read_psi(directory, "memory.pressure").unwrap_or_default(),
+        ..Default::default()
+    });
+    CgroupUsage {
+        cpu,
+        memory,
+        disks: Vec::new(),
+        tasks: directory.number("pids.current"),
+        limits: CgroupLimits {
+            memory: directory.number("memory.max"),
+            swap: directory.number("memory.swap.max"),
+            ..Default::default()
+        },
+        pressure,
     }
 }
 
-/// Parsed `name value` lines.
-#[derive(Debug, Default)]
-pub(super) struct StatTable(BTreeMap<String, u64>);
-
-impl StatTable {
-    pub(super) fn parse(text: &str) -> Self {
-        let pair = |line: &str| {
-            let (name, value) = line.split_once(char::is_whitespace)?;
-            Some((name.trim_end_matches(':').to_owned(), number(value)?))
-        };
-        Self(text.lines().filter_map(pair).collect())
+fn add_details_v2(usage: &mut CgroupUsage, directory: &CgroupDirectory) {
+    if let Some(memory) = &mut usage.memory {
+        let events = directory.table("memory.events").unwrap_or_default();
+        memory.limit_met = events.get("max");
+        memory.oom_kills = events.get("oom_kill");
+        memory.peak = directory.number("memory.peak").unwrap_or(0);
     }
-
-    pub(super) fn get(&self, name: &str) -> u64 {
-        self.0.get(name).copied().unwrap_or(0)
+    if let Some(pressure) = &mut usage.pressure {
+        pressure.io = read_psi(directory, "io.pressure").unwrap_or_default();
     }
+    usage.disks = disks_v2(&directory.text("io.stat").unwrap_or_default());
+    let quota = directory.text("cpu.max").unwrap_or_default();
+    let mut quota = quota.split_whitespace().map(number);
+    usage.limits.cpu_quota = quota.next().flatten();
+    usage.limits.cpu_period = quota.next().flatten();
+    usage.limits.cpu_shares = directory.number("cpu.weight").map(weight_to_shares);
+    usage.limits.tasks = directory.number("pids.max");
 }
 
-fn number(text: &str) -> Option<u64> {
-    text.split_whitespace().next()?.parse().ok()
+fn read_psi(directory: &CgroupDirectory, file: &str) -> Option<ResourcePsi> {
+    directory.text(file).map(|text| ResourcePsi::parse(&text))
 }
 
 /// v1 reports "unlimited" as the maximum page count.
@@ -466,6 +462,27 @@ pub(super) mod tests {
     ];
 
     #[test]
+    fn short_read_has_what_eviction_and_resource_metrics_need() -> std::io::Result<()> {
+        let limits = [
+            ("memory", "memory.limit_in_bytes", "2000\n"),
+            ("memory", "memory.memsw.limit_in_bytes", "2500\n"),
+            ("", "memory.max", "2000\n"),
+            ("", "memory.swap.max", "500\n"),
+        ];
+        for (version, files) in [(CgroupVersion::V1, V1), (CgroupVersion::V2, V2)] {
+            let directory = tempfile::tempdir()?;
+            let cgroups = hierarchy(directory.path(), version, "/pod", &[files, &limits].concat())?;
+            let usage = read(&cgroups, Path::new("/pod"), StatsDetail::CpuAndMemory).unwrap_or_default();
+            assert_eq!(usage.cpu.map(|cpu| cpu.total), Some(2_500_000_000));
+            assert_eq!(usage.memory.map(|memory| memory.working_set), Some(700));
+            assert_eq!((usage.limits.memory, usage.limits.swap), (Some(2000), Some(500)));
+            assert_eq!(usage.tasks, Some(6));
+            assert_eq!(usage.disks, []);
+        }
+        Ok(())
+    }
+
+    #[test]
     fn v1_and_v2_yield_the_same_stats() -> std::io::Result<()> {
         let mut seen = Vec::new();
         for (version, files) in [(CgroupVersion::V1, V1), (CgroupVersion::V2, V2)] {
@@ -473,8 +490,8 @@ pub(super) mod tests {
             let cgroups = hierarchy(directory.path(), version, "/kubepods/podu", files)?;
             let path = Path::new("/kubepods/podu");
             assert_eq!(processes(&cgroups, path), [12, 34], "{version:?}");
-            assert_eq!(read(&cgroups, Path::new("/kubepods/other")), None);
-            seen.push(read(&cgroups, path).unwrap_or_default());
+            assert_eq!(read(&cgroups, Path::new("/kubepods/other"), StatsDetail::All), None);
+            seen.push(read(&cgroups, path, StatsDetail::All).unwrap_or_default());
         }
         let [v1, v2] = &seen[..] else { panic!() };
         assert_eq!(v1.cpu, v2.cpu);

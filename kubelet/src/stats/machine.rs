@@ -1,6 +1,8 @@
 //! Host-wide usage, from /proc and the file systems.
 
-use super::cgroup::{self, CgroupCpuUsage, CgroupMemoryUsage, CgroupUsage, StatTable, TICK_NANOSECONDS};
+use super::StatsDetail;
+use super::cgroup::{self, CgroupCpuUsage, CgroupMemoryUsage, CgroupUsage, TICK_NANOSECONDS};
+use super::cgroup_files::StatTable;
 use super::network::{self, InterfaceCounters};
 use crate::node::machine_info::FsSpace as Space;
 use crate::runtime::cgroups::CgroupManager;
@@ -45,7 +47,7 @@ impl MachineStats {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let stat = text("/proc/stat");
         let memory = StatTable::parse(&text("/proc/meminfo"));
-        let mut usage = cgroup::read(cgroups, Path::new("/")).unwrap_or_default();
+        let mut usage = cgroup::read(cgroups, Path::new("/"), StatsDetail::All).unwrap_or_default();
         usage.cpu = Some(cpu(&stat));
         usage.memory = Some(memory_from_meminfo(&memory, &StatTable::parse(&text("/proc/vmstat"))));
         Self {

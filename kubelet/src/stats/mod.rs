@@ -2,6 +2,7 @@
 //! necessary, the runtime. The server exposes the stats, and `eviction` acts on them.
 
 pub(crate) mod cgroup;
+mod cgroup_files;
 pub(crate) mod dir_usage;
 pub mod disk;
 pub(crate) mod machine;
@@ -34,6 +35,7 @@ const RATE_RETENTION: SignedDuration = SignedDuration::from_mins(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatsDetail {
+    /// What eviction, the resource metrics and the short summary need, which includes the number of processes.
     CpuAndMemory,
     All,
 }
@@ -218,7 +220,7 @@ fn collect_pod_stats(
         }
     }
     let group = |path: PathBuf| CgroupStats {
-        usage: cgroup::read(cgroups, &path).unwrap_or_default(),
+        usage: cgroup::read(cgroups, &path, detail).unwrap_or_default(),
         path,
         rate: None,
     };
@@ -235,7 +237,10 @@ fn collect_pod_stats(
             id: sandbox.id.clone(),
             image: crate::pause::IMAGE.to_owned(),
             started,
-            group: group(cgroups.container_path(&path, &sandbox.id)),
+            group: match detail {
+                StatsDetail::All => group(cgroups.container_path(&path, &sandbox.id)),
+                StatsDetail::CpuAndMemory => CgroupStats::default(),
+            },
             ..Default::default()
         };
         let containers = inside.get(sandbox.id.as_str()).into_iter().flatten().map(|container| {

@@ -1,6 +1,6 @@
 //! Stats of the system containers: the cgroups of all pods, the kubelet and the runtime.
 
-use super::{CgroupStats, SystemContainerStats, cgroup};
+use super::{CgroupStats, StatsDetail, SystemContainerStats, cgroup};
 use crate::runtime::cgroups::{CgroupManager, CgroupVersion};
 use jiff::{SignedDuration, Timestamp};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
@@ -15,7 +15,7 @@ pub(super) fn system_containers(
     booted: Timestamp,
 ) -> Vec<SystemContainerStats> {
     let service = |name, path: PathBuf, started| {
-        let usage = cgroup::read(cgroups, &path)?;
+        let usage = cgroup::read(cgroups, &path, StatsDetail::All)?;
         let group = CgroupStats {
             path,
             usage,
