@@ -326,7 +326,8 @@ impl ProbeWorker {
                 continue;
             }
             let started = Instant::now();
-            let result = match self.probe_once().await {
+            // Boxed, so that a waiting probe does not hold the memory of a request.
+            let result = match Box::pin(self.probe_once()).await {
                 Err(error @ HandlerError::Unknown(_)) => {
                     // The runtime may be restarting, so this does not count as a result.
                     self.record_event(

@@ -157,7 +157,7 @@ impl PodWorker {
         self.pod.metadata.uid.clone().unwrap_or_default()
     }
 
-    /// Runs until the pod is fully cleaned up.
+    /// Runs until the pod is fully cleaned up. The steps are boxed, so that a waiting worker does not hold their memory.
     pub(super) async fn run(mut self) {
         let failure_log = FailureLog::new(
             "inspect a pod's containers",
@@ -178,19 +178,19 @@ impl PodWorker {
             if let Some(eviction) = update.eviction {
                 self.transition(PodStageEvent::Evicted(eviction));
             }
-            if let Err(error) = self.observe().await {
+            if let Err(error) = Box::pin(self.observe()).await {
                 failure_log.failed(&error);
                 self.wait(Timestamp::now().checked_add(RETRY_INTERVAL).ok()).await;
                 continue;
             }
             failure_log.succeeded();
-            self.release_dead_sandboxes().await;
+            Box::pin(self.release_dead_sandboxes()).await;
             let timer = self.deps.metrics.pod_worker.with_label_values(&["sync"]).start_timer();
             let next = match self.stage {
-                PodStage::Arriving => self.sync_arriving().await,
-                PodStage::Running => self.sync_running().await,
+                PodStage::Arriving => Box::pin(self.sync_arriving()).await,
+                PodStage::Running => Box::pin(self.sync_running()).await,
                 PodStage::Ending(_) | PodStage::Cleared(_) | PodStage::Gone(_) => {
-                    self.sync_terminating(is_gone || self.should_recreate()).await
+                    Box::pin(self.sync_terminating(is_gone || self.should_recreate())).await
                 }
             };
             timer.observe_duration();
@@ -566,5 +566,20 @@ impl PodWorker {
     pub(super) fn record_container_event(&self, container: &str, reason: &str, message: &str) {
         let cluster = &self.deps.cluster;
         cluster.container_event(&self.pod, container, EventKind::Normal, reason, message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn size_of_result<T>(_: fn(PodWorker) -> T) -> usize {
+        size_of::<T>()
+    }
+
+    #[test]
+    fn waiting_worker_is_small() {
+        let bytes = size_of_result(PodWorker::run);
+        assert!(bytes < 4096, "{bytes}");
     }
 }
