@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use daemon::coalesce::CoalescingClientStream;
 use daemon::tls::ClientStream;
 use futures_util::{Stream, StreamExt, stream};
 use hyper_util::rt::TokioIo;
@@ -82,7 +83,8 @@ pub fn tls_channels(tls: Arc<rustls::ClientConfig>) -> ChannelFactory {
                 let name = rustls_pki_types::ServerName::try_from(host.clone()).map_err(std::io::Error::other)?;
                 let tcp = TcpStream::connect((host.as_str(), uri.port_u16().unwrap_or(443))).await?;
                 tcp.set_nodelay(true)?;
-                Ok::<_, std::io::Error>(TokioIo::new(ClientStream::connect(tls, name, tcp).await?))
+                let stream = ClientStream::connect(tls, name, tcp).await?;
+                Ok::<_, std::io::Error>(TokioIo::new(CoalescingClientStream::new(stream)))
             }
         };
         Ok(endpoint(address)?.connect_with_connector_lazy(tower::service_fn(connect)))

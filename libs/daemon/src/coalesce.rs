@@ -146,11 +146,62 @@ impl<S: AsyncWrite + Unpin> CoalescingPoller<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+        self.poll_without_yielding(connection, cx)
+    }
+
+    /// For a connection with at most one stream. It has nothing to wait for, and yielding wakes an idle thread.
+    pub(crate) fn poll_without_yielding<C: Future>(
+        &mut self,
+        connection: Pin<&mut C>,
+        cx: &mut Context<'_>,
+    ) -> Poll<C::Output> {
+        self.waited = false;
         let outcome = connection.poll(cx);
         // An error surfaces at the connection's next read or write, and a full socket wakes this task when it becomes
         // writable.
         let _ = self.stream.0.lock().drain(cx);
         outcome
+    }
+}
+
+/// A [`CoalescingStream`] for a connection that a library polls. Its flush yields until no more is written, so that the
+/// headers, the message and the end of a gRPC call wake the server once.
+pub struct CoalescingClientStream<S> {
+    stream: CoalescingStream<S>,
+    has_new_writes: bool,
+}
+
+impl<S: AsyncWrite + Unpin> CoalescingClientStream<S> {
+    pub fn new(stream: S) -> Self {
+        Self {
+            stream: CoalescingStream::new(stream),
+            has_new_writes: false,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for CoalescingClientStream<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingClientStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.has_new_writes = true;
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.has_new_writes) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        self.stream.0.lock().drain(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
@@ -186,6 +237,31 @@ mod tests {
         poll_fn(|cx| poller.poll(write.as_mut(), cx)).await.expect("write");
         drop(poller);
         assert_eq!(read.await.expect("the reader").expect("read"), sent);
+    }
+
+    fn poll_once<F: Future>(future: F) -> Poll<F::Output> {
+        std::pin::pin!(future).poll(&mut Context::from_waker(std::task::Waker::noop()))
+    }
+
+    #[tokio::test]
+    async fn client_flush_waits_until_writes_stop() -> io::Result<()> {
+        let (client, mut server) = tokio::io::duplex(1 << 10);
+        let mut client = CoalescingClientStream::new(client);
+        let mut received = [0; 16];
+        for part in [b"one", b"two"] {
+            client.write_all(part).await?;
+            assert!(poll_once(client.flush()).is_pending());
+            assert!(poll_once(server.read(&mut received)).is_pending());
+        }
+        client.write_all(b"end").await?;
+        client.flush().await?;
+        let length = server.read(&mut received).await?;
+        assert_eq!(&received[..length], b"onetwoend");
+
+        drop(server);
+        client.write_all(b"lost").await?;
+        assert_eq!(client.flush().await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+        Ok(())
     }
 
     #[tokio::test]

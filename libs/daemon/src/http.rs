@@ -248,9 +248,10 @@ async fn serve_connection(
         certificates,
         last: last.clone(),
     };
-    let service = service_fn(move |mut request: Request<Incoming>| {
+    let open_requests = TaskTracker::new();
+    let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(peer.clone());
-        service(request)
+        hold_until_sent(service(request), open_requests.token())
     });
     let outcome = if http2 {
         let stream = CoalescingStream::new(stream);
@@ -265,7 +266,13 @@ async fn serve_connection(
             .keep_alive_interval(Duration::from_secs(30))
             .keep_alive_timeout(Duration::from_secs(20));
         let connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-        let poll = |connection: Pin<&mut _>, cx: &mut Context<'_>| poller.poll(connection, cx);
+        let poll = |connection: Pin<&mut _>, cx: &mut Context<'_>| {
+            if open_requests.len() > 1 {
+                poller.poll(connection, cx)
+            } else {
+                poller.poll_without_yielding(connection, cx)
+            }
+        };
         drive(connection, poll, leaving.wait(&last), |connection| {
             connection.graceful_shutdown()
         })
@@ -286,6 +293,19 @@ async fn serve_connection(
     if let Err(error) = outcome {
         tracing::debug!(%address, %error, "connection ended");
     }
+}
+
+/// Keeps `token` until the response's body is dropped, which for a watch is long after its headers.
+async fn hold_until_sent(
+    response: ResponseFuture,
+    token: TaskTrackerToken,
+) -> Result<Response<impl http_body::Body<Data = Bytes, Error = BoxError>>, Infallible> {
+    // Unlike `map_frame`, `map_err` keeps the body's size hint.
+    let hold = move |error| {
+        let _held = &token;
+        error
+    };
+    Ok(response.await?.map(|body| body.map_err(hold)))
 }
 
 /// Disables Nagle's algorithm, and enables keepalives to detect dead peers.
