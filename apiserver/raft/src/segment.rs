@@ -29,6 +29,9 @@ const RECORD_HEADER_BYTES: usize = 8;
 /// Maximum size of a record beyond its transactions.
 pub(super) const RECORD_OVERHEAD: usize = RECORD_HEADER_BYTES + 64 + vault::MAX_OVERHEAD_BYTES;
 
+/// Larger writes get larger folios in the page cache, and each append and sync then visits every block of its folio.
+const FILL_WRITE_BYTES: u32 = 64 << 10;
+
 const BLANK: u8 = 0;
 const TRANSACTIONS: u8 = 1;
 const MEMBERSHIP: u8 = 2;
@@ -157,7 +160,7 @@ fn preallocate(disk: &dyn Disk, path: &Path, capacity: u32) -> io::Result<()> {
 
 fn fill_with_zeros(disk: &dyn Disk, path: &Path, capacity: u32) -> io::Result<()> {
     let file = disk.open(path, OpenMode::Empty)?;
-    let zeros = vec![0; capacity.min(1 << 20) as usize];
+    let zeros = vec![0; capacity.min(FILL_WRITE_BYTES) as usize];
     for at in (0..capacity).step_by(zeros.len().max(1)) {
         let count = zeros.len().min((capacity - at) as usize);
         file.write_at(&zeros[..count], u64::from(at))?;
