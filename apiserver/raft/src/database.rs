@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -28,9 +29,11 @@ pub trait StateDatabase: Send {
     /// Applies the changes atomically.
     fn write(&self, table: DatabaseTable, changes: Vec<RecordChange>) -> Result<(), String>;
     /// Visits all records in key order, stopping at the first error from `each`. Each value has its own allocation.
+    /// The ascending `split_keys` divide the table into ranges that may be loaded in parallel.
     fn read(
         &self,
         table: DatabaseTable,
+        split_keys: &[Bytes],
         each: &mut dyn FnMut(&[u8], Bytes) -> Result<(), String>,
     ) -> Result<(), String>;
     fn clear(&self, table: DatabaseTable) -> Result<(), String>;
@@ -94,13 +97,31 @@ impl StateDatabase for SledDatabase {
     fn read(
         &self,
         table: DatabaseTable,
+        split_keys: &[Bytes],
         each: &mut dyn FnMut(&[u8], Bytes) -> Result<(), String>,
     ) -> Result<(), String> {
-        for record in self.tree(table).iter() {
-            let (key, value) = record.map_err(error_to_string)?;
-            each(&key, Bytes::from_owner(value))?;
-        }
-        Ok(())
+        let tree = self.tree(table);
+        let starts = std::iter::once(Bound::Unbounded).chain(split_keys.iter().cloned().map(Bound::Included));
+        let ends = split_keys
+            .iter()
+            .cloned()
+            .map(Bound::Excluded)
+            .chain([Bound::Unbounded]);
+        std::thread::scope(|scope| {
+            let mut loaders = Vec::new();
+            for range in starts.zip(ends) {
+                let load = move || tree.range(range).collect::<sled::Result<Vec<_>>>();
+                let loader = std::thread::Builder::new().name("store-load".into());
+                loaders.push(loader.spawn_scoped(scope, load).map_err(|e| e.to_string())?);
+            }
+            for loader in loaders {
+                let records = loader.join().map_err(|_| "sled panicked")?;
+                for (key, value) in records.map_err(error_to_string)? {
+                    each(&key, Bytes::from_owner(value))?;
+                }
+            }
+            Ok(())
+        })
     }
 
     fn clear(&self, table: DatabaseTable) -> Result<(), String> {

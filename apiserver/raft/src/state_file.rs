@@ -30,6 +30,13 @@ const HEAD_KEY: &[u8] = b"\0head";
 /// Larger batches would stall requests, and sled would allocate many times their size and never release it.
 pub(super) const WRITE_BATCH_ENTRIES: usize = 64;
 
+/// The cost of reading or writing a key, as if it were part of the value.
+pub(super) const KEY_COST_BYTES: usize = 2 << 10;
+/// sled reads each of its pages in many small pieces, so a table is loaded by up to this many threads,
+const MAX_LOAD_RANGES: usize = 8;
+/// of which each gets at least this much.
+const MIN_LOAD_RANGE_BYTES: usize = 4 << 20;
+
 /// A key's change since the last write: the stored value and the new one.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
@@ -230,6 +237,7 @@ impl StateFile {
     /// Clean shutdown: writes the marker that makes the next start trust the state.
     pub(super) fn close<'a>(
         &mut self,
+        split_keys: Vec<Bytes>,
         compacted: Revision,
         history: impl Iterator<Item = &'a HistoryRecord>,
     ) -> Result<(), String> {
@@ -246,18 +254,23 @@ impl StateFile {
             open.clear(DatabaseTable::History)?;
             open.write(DatabaseTable::History, batch)
         })?;
-        let marker = encode_marker(self.tally, tally, compacted);
+        let marker = CleanMarker {
+            objects: self.tally,
+            history: tally,
+            compacted,
+            split_keys,
+        };
         self.release()?;
-        let sealed = self.disk.write_atomic(&self.clean_marker_path(), &marker);
+        let sealed = self.disk.write_atomic(&self.clean_marker_path(), &marker.encode());
         sealed.map_err(|e| e.to_string())
     }
 
     fn restore(&mut self, marker: &[u8]) -> SledResult<RestoredState> {
-        let (objects_noted, history_noted, compacted) = decode_marker(marker).map_err(|_| "the marker is malformed")?;
+        let marker = CleanMarker::decode(marker).map_err(|_| "the marker is malformed")?;
         let vault = self.vault.clone();
         let open = self.ensure_open()?;
         let (mut entries, mut head, mut tally) = (Vec::new(), None, RecordDigest::default());
-        open.read(DatabaseTable::Objects, &mut |key, value| {
+        open.read(DatabaseTable::Objects, &marker.split_keys, &mut |key, value| {
             if key == HEAD_KEY {
                 head = Some(decode_head(value).map_err(|_| "the head is malformed")?);
                 return Ok(());
@@ -276,13 +289,14 @@ impl StateFile {
         let (counted, point) = head.ok_or("the head is missing")?;
         let mut history_tally = RecordDigest::default();
         let mut records = Vec::new();
-        open.read(DatabaseTable::History, &mut |key, value| {
+        let split_keys = history_split_keys(marker.history.count);
+        open.read(DatabaseTable::History, &split_keys, &mut |key, value| {
             let (value, _) = decrypt_record(key, value, &*vault)?;
             history_tally.add(fingerprint(key, &value));
             records.push(decode_history_record(value).map_err(|_| "the history is malformed")?);
             Ok(())
         })?;
-        if tally != objects_noted || counted != objects_noted || history_tally != history_noted {
+        if tally != marker.objects || counted != marker.objects || history_tally != marker.history {
             return Err(format!(
                 "digest mismatch over {} objects and {} changes",
                 tally.count, history_tally.count
@@ -293,10 +307,38 @@ impl StateFile {
         Ok(RestoredState {
             point,
             entries,
-            compacted,
+            compacted: marker.compacted,
             history,
         })
     }
+}
+
+/// The keys that divide `entries`, which are in key order, into ranges that take about equally long to load.
+pub(super) fn split_keys(entries: &[Arc<StoreEntry>]) -> Vec<Bytes> {
+    let cost = |entry: &Arc<StoreEntry>| entry.value.len() + KEY_COST_BYTES;
+    let total: usize = entries.iter().map(cost).sum();
+    let range_limit = total.div_ceil(MAX_LOAD_RANGES).max(MIN_LOAD_RANGE_BYTES);
+    let mut keys = Vec::new();
+    let mut range_cost = 0;
+    for entry in entries {
+        if range_cost >= range_limit {
+            keys.push(Bytes::copy_from_slice(entry.key.as_bytes()));
+            range_cost = 0;
+        }
+        range_cost += cost(entry);
+    }
+    keys
+}
+
+/// The same for the history, whose keys count from zero.
+fn history_split_keys(count: u64) -> Vec<Bytes> {
+    let range_length = (count as usize)
+        .div_ceil(MAX_LOAD_RANGES)
+        .max(MIN_LOAD_RANGE_BYTES / KEY_COST_BYTES);
+    let starts = (0..count).step_by(range_length).skip(1);
+    starts
+        .map(|number| Bytes::copy_from_slice(&number.to_be_bytes()))
+        .collect()
 }
 
 fn encode_body(entry: &StoreEntry) -> Vec<u8> {
@@ -370,30 +412,54 @@ fn decode_head(record: Bytes) -> Result<(RecordDigest, AppliedPosition), Malform
     ))
 }
 
-fn encode_marker(objects: RecordDigest, history: RecordDigest, compacted: Revision) -> Vec<u8> {
-    let mut out = Vec::new();
-    for number in [objects.count, objects.sum, history.count, history.sum, compacted] {
-        codec::put_number(&mut out, number);
-    }
-    let crc = crc32c::crc32c(&out);
-    out.extend_from_slice(&crc.to_le_bytes());
-    out
+/// The contents of the file `clean`.
+#[derive(Debug, PartialEq, Eq)]
+struct CleanMarker {
+    objects: RecordDigest,
+    history: RecordDigest,
+    compacted: Revision,
+    /// Earlier versions write none, and ignore them.
+    split_keys: Vec<Bytes>,
 }
 
-fn decode_marker(marker: &[u8]) -> Result<(RecordDigest, RecordDigest, Revision), MalformedRecord> {
-    let (content, crc) = marker.split_last_chunk::<4>().ok_or(MalformedRecord)?;
-    if crc32c::crc32c(content).to_le_bytes() != *crc {
-        return Err(MalformedRecord);
+impl CleanMarker {
+    fn encode(&self) -> Vec<u8> {
+        let Self { objects, history, .. } = self;
+        let mut out = Vec::new();
+        for number in [objects.count, objects.sum, history.count, history.sum, self.compacted] {
+            codec::put_number(&mut out, number);
+        }
+        for key in &self.split_keys {
+            codec::put_bytes(&mut out, key);
+        }
+        let crc = crc32c::crc32c(&out);
+        out.extend_from_slice(&crc.to_le_bytes());
+        out
     }
-    let mut input = Bytes::copy_from_slice(content);
-    let mut tally = || {
-        Ok(RecordDigest {
-            count: codec::number(&mut input)?,
-            sum: codec::number(&mut input)?,
-        })
-    };
-    let (objects, history) = (tally()?, tally()?);
-    Ok((objects, history, codec::number(&mut input)?))
+
+    fn decode(file: &[u8]) -> Result<Self, MalformedRecord> {
+        let (content, crc) = file.split_last_chunk::<4>().ok_or(MalformedRecord)?;
+        if crc32c::crc32c(content).to_le_bytes() != *crc {
+            return Err(MalformedRecord);
+        }
+        let mut input = Bytes::copy_from_slice(content);
+        let mut digest = || {
+            Ok(RecordDigest {
+                count: codec::number(&mut input)?,
+                sum: codec::number(&mut input)?,
+            })
+        };
+        let mut marker = Self {
+            objects: digest()?,
+            history: digest()?,
+            compacted: codec::number(&mut input)?,
+            split_keys: Vec::new(),
+        };
+        while !input.is_empty() {
+            marker.split_keys.push(codec::bytes(&mut input)?);
+        }
+        Ok(marker)
+    }
 }
 
 /// Encodes a history record: revision, key and previous value. The new value is found in a later change or in the
@@ -488,7 +554,7 @@ mod tests {
         };
         file.rewrite(&all, &point, || pauses += 1).unwrap();
         assert_eq!(pauses, 10, "after each portion of everything");
-        file.close(0, std::iter::empty()).unwrap();
+        file.close(Vec::new(), 0, std::iter::empty()).unwrap();
 
         let (_, restored) = StateFile::open(&disk, dir.path(), Arc::new(PlaintextVault)).unwrap();
         let restored = restored.expect("the state is trusted");
@@ -497,6 +563,45 @@ mod tests {
             (WRITE_BATCH_ENTRIES * 3 + 1, 2)
         );
         assert!(restored.entries.iter().all(|entry| *entry.value == *b"new"));
+    }
+
+    #[test]
+    fn large_states_are_split_by_cost() {
+        let value = Bytes::from(vec![0; 1 << 20]);
+        for (count, size, expected) in [
+            (0, 0, ""),
+            (2048, 0, ""),
+            (5000, 0, "2048 4096"),
+            (9, 1 << 20, "4 8"),
+            (80, 1 << 20, "10 20 30 40 50 60 70"),
+        ] {
+            let entry = |number: usize| StoreEntry::new(number.to_string().into(), 1, 1, value.slice(..size), None);
+            let entries = Vec::from_iter((0..count).map(entry).map(Arc::new));
+            assert_eq!(split_keys(&entries), Vec::from_iter(expected.split_whitespace()));
+        }
+    }
+
+    #[test]
+    fn long_history_is_split_by_count() {
+        assert!(history_split_keys(2048).is_empty());
+        assert_eq!(history_split_keys(2049), [&2048u64.to_be_bytes()[..]]);
+        assert_eq!(history_split_keys(1_000_001).len(), MAX_LOAD_RANGES - 1);
+    }
+
+    #[test]
+    fn split_keys_follow_the_marker_of_earlier_versions() {
+        let content = [1, 2, 3, 4, 5];
+        let released = [&content[..], &crc32c::crc32c(&content).to_le_bytes()].concat();
+        let mut marker = CleanMarker {
+            objects: RecordDigest { count: 1, sum: 2 },
+            history: RecordDigest { count: 3, sum: 4 },
+            compacted: 5,
+            split_keys: Vec::new(),
+        };
+        assert_eq!(CleanMarker::decode(&released).as_ref(), Ok(&marker));
+        marker.split_keys = vec!["a".into(), "b".into()];
+        assert!(marker.encode().starts_with(&content));
+        assert_eq!(CleanMarker::decode(&marker.encode()), Ok(marker));
     }
 
     #[test]
@@ -548,9 +653,12 @@ mod tests {
             file.release().unwrap();
             assert!(!file.is_open());
         }
-        file.close(0, std::iter::empty()).unwrap();
+        // A stored key, one that is not stored, and one after the last.
+        let split_keys = ["core/pods/a/200", "core/pods/a/500x", "d"].map(Bytes::from);
+        file.close(split_keys.into(), 0, std::iter::empty()).unwrap();
         let restored = open().1.expect("the state is trusted").entries;
         assert_eq!(restored.len(), 1200);
+        assert!(restored.is_sorted_by_key(|entry| &entry.key));
         assert!(
             restored
                 .iter()

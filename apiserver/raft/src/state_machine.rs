@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::codec::{self, MalformedRecord};
 use super::disk::{OpenMode, run_blocking};
 use super::snapshot::{self, SnapshotStore};
-use super::state_file::{AppliedPosition, PendingWrite, StateFile, WRITE_BATCH_ENTRIES};
+use super::state_file::{AppliedPosition, KEY_COST_BYTES, PendingWrite, StateFile, WRITE_BATCH_ENTRIES};
 use super::types::{
     BatchOutcomes, Entry, LogId, SnapshotData, SnapshotMeta, StorageError, StoredMembership, TxnBatch, TypeConfig,
 };
@@ -26,9 +26,6 @@ use super::types::{
 pub(super) const STATE_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum pause between two write batches.
 const MAX_BATCH_PAUSE: Duration = Duration::from_millis(20);
-
-/// The cost of writing a key, as if it were part of the value.
-const KEY_COST_BYTES: usize = 2 << 10;
 
 /// The state and its position in the log.
 #[derive(Debug)]

@@ -623,6 +623,7 @@ impl StateDatabase for SimDatabase {
     fn read(
         &self,
         table: DatabaseTable,
+        _split_keys: &[Bytes],
         each: &mut dyn FnMut(&[u8], Bytes) -> Result<(), String>,
     ) -> Result<(), String> {
         let tables = self.tables.lock();
