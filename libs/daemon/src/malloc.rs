@@ -1,8 +1,11 @@
-//! Makes glibc's malloc return large blocks to the kernel.
+//! Makes glibc's malloc return free memory to the kernel.
 //!
 //! By default it raises its thresholds to fit the largest block that was ever freed. After one image import or one
 //! large rule set, each thread's arena would keep up to 64 MiB of free memory indefinitely.
 
+use std::time::Duration;
+
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// Larger blocks get their own mapping.
 const MMAP_THRESHOLD_BYTES: libc::c_int = 1 << 20;
 /// An arena shrinks once this much at its end is free.
@@ -14,6 +17,15 @@ pub(crate) fn fix_thresholds() {
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
         libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES);
+    }
+}
+
+/// By itself, malloc only shrinks an arena at its end, so one live block keeps all the free pages below it.
+pub(crate) async fn trim_periodically() {
+    loop {
+        tokio::time::sleep(TRIM_INTERVAL).await;
+        // SAFETY: malloc_trim takes an integer, locks each arena, and only releases free pages.
+        unsafe { libc::malloc_trim(0) };
     }
 }
 
