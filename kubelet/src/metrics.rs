@@ -190,7 +190,10 @@ impl Metrics {
                 "kubelet_started_user_namespaced_pods_errors_total",
                 "Number of sandboxes, or first containers in them, that could not be started in a user namespace.",
             )?,
-            relist_interval: histogram("kubelet_pleg_relist_interval_seconds", "Time between two relists.")?,
+            relist_interval: histogram(
+                "kubelet_pleg_relist_interval_seconds",
+                "Time between two relists; 5 seconds on a quiet node.",
+            )?,
             cgroups: histograms(
                 "kubelet_cgroup_manager_duration_seconds",
                 "Duration of creating, updating and removing pod cgroups.",

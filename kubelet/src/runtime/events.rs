@@ -26,9 +26,10 @@ struct Envelope {
 }
 
 const SUBSCRIBE: &str = "/containerd.services.events.v1.Events/Subscribe";
-/// Process starts and exits in CRI's containerd namespace; image and snapshot events are irrelevant. An unquoted slash
-/// would start a regex.
-const FILTERS: [&str; 3] = [
+/// Starts, exits and removals in CRI's containerd namespace; image and snapshot events are irrelevant. An unquoted
+/// slash would start a regex.
+const FILTERS: [&str; 4] = [
+    "namespace==k8s.io,topic==\"/containers/delete\"",
     "namespace==k8s.io,topic==\"/tasks/exit\"",
     "namespace==k8s.io,topic==\"/tasks/oom\"",
     "namespace==k8s.io,topic==\"/tasks/start\"",
@@ -36,6 +37,7 @@ const FILTERS: [&str; 3] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventStreamState {
+    /// containerd confirms a stream only with its first event.
     Open,
     Closed,
 }

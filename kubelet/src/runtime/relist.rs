@@ -18,9 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Upstream's relist period.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
-/// The period while the runtime sends events and nothing happens. It bounds the delay after a lost event.
+/// The period while the event stream is open and idle. It bounds the delay after a lost event.
 const QUIET_RELIST_PERIOD: Duration = Duration::from_secs(5);
-/// containerd 1.6 sends an exit event before its listing shows the exit.
+/// The time after the last activity until that period applies. containerd 1.6 sends an exit event before its listing
+/// shows the exit.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 /// A relist is followed by a pause of this many times its duration. Each starting container and each exec probe causes
 /// events, which would otherwise keep a busy runtime listing without a break.
@@ -68,9 +69,9 @@ impl RuntimeListing {
 /// The time from the end of one relist to the next.
 #[derive(Debug, PartialEq, Eq)]
 struct RelistDelay {
-    /// If an event arrives.
+    /// The delay if an event arrives.
     min: Duration,
-    /// If none does.
+    /// The delay without an event.
     max: Duration,
 }
 

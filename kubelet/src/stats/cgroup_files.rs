@@ -55,8 +55,8 @@ impl CgroupDirectory {
 pub(super) struct StatTable(String);
 
 impl StatTable {
-    pub(super) fn parse(text: &str) -> Self {
-        Self(text.to_owned())
+    pub(super) fn new(text: impl Into<String>) -> Self {
+        Self(text.into())
     }
 
     /// Zero if there is no such line.
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn table_matches_whole_names() {
-        let table = StatTable::parse("file_mapped 1\ninactive_file 2\nfile 3\nActive(anon): 4 kB\nActive:    5 kB\n");
+        let table = StatTable::new("file_mapped 1\ninactive_file 2\nfile 3\nActive(anon): 4 kB\nActive:    5 kB\n");
         for (name, expected) in [("file", 3), ("Active", 5), ("Active(anon)", 4), ("inactive", 0)] {
             assert_eq!(table.get(name), expected, "{name}");
         }

@@ -46,10 +46,10 @@ impl MachineStats {
     pub(crate) fn read(cgroups: &CgroupManager) -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let stat = text("/proc/stat");
-        let memory = StatTable::parse(&text("/proc/meminfo"));
+        let memory = StatTable::new(text("/proc/meminfo"));
         let mut usage = cgroup::read(cgroups, Path::new("/"), StatsDetail::All).unwrap_or_default();
         usage.cpu = Some(cpu(&stat));
-        usage.memory = Some(memory_from_meminfo(&memory, &StatTable::parse(&text("/proc/vmstat"))));
+        usage.memory = Some(memory_from_meminfo(&memory, &StatTable::new(text("/proc/vmstat"))));
         Self {
             booted: boot_time(&stat),
             usage,
@@ -68,7 +68,7 @@ impl MachineStats {
 /// Available and total memory, in bytes.
 pub(crate) fn memory() -> (u64, u64) {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let table = StatTable::parse(&text);
+    let table = StatTable::new(text);
     let total = table.get("MemTotal") * 1024;
     let used = memory_from_meminfo(&table, &StatTable::default()).working_set;
     (total.saturating_sub(used), total)
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn working_set_excludes_inactive_files() {
         let text = "MemTotal: 1000 kB\nMemFree: 300 kB\nCached: 200 kB\nBuffers: 10 kB\nInactive(file): 150 kB\nAnonPages: 400 kB\n";
-        let memory = memory_from_meminfo(&StatTable::parse(text), &StatTable::default());
+        let memory = memory_from_meminfo(&StatTable::new(text), &StatTable::default());
         assert_eq!((memory.usage, memory.working_set), (700 * 1024, 550 * 1024));
         let machine = MachineStats {
             memory: 1000 * 1024,
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn reserved_huge_pages_are_not_available() {
         let text = "MemTotal: 8192 kB\nMemFree: 1024 kB\nHugePages_Total: 2\nHugePages_Free: 2\nHugetlb: 4096 kB\n";
-        let usage = memory_from_meminfo(&StatTable::parse(text), &StatTable::default());
+        let usage = memory_from_meminfo(&StatTable::new(text), &StatTable::default());
         assert_eq!(usage.working_set, 7168 * 1024);
     }
 }
