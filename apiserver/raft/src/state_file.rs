@@ -32,9 +32,9 @@ pub(super) const WRITE_BATCH_ENTRIES: usize = 64;
 
 /// The cost of reading or writing a key, as if it were part of the value.
 pub(super) const KEY_COST_BYTES: usize = 2 << 10;
-/// sled reads each of its pages in many small pieces, so a table is loaded by up to this many threads,
+/// sled reads each of its pages in many small pieces, so a table is loaded by up to this many threads.
 const MAX_LOAD_RANGES: usize = 8;
-/// of which each gets at least this much.
+/// A smaller range is not worth a thread.
 const MIN_LOAD_RANGE_BYTES: usize = 4 << 20;
 
 /// A key's change since the last write: the stored value and the new one.
@@ -330,7 +330,7 @@ pub(super) fn split_keys(entries: &[Arc<StoreEntry>]) -> Vec<Bytes> {
     keys
 }
 
-/// The same for the history, whose keys count from zero.
+/// The keys that divide a history of `count` records, whose keys count from zero.
 fn history_split_keys(count: u64) -> Vec<Bytes> {
     let range_length = (count as usize)
         .div_ceil(MAX_LOAD_RANGES)
@@ -586,6 +586,34 @@ mod tests {
         assert!(history_split_keys(2048).is_empty());
         assert_eq!(history_split_keys(2049), [&2048u64.to_be_bytes()[..]]);
         assert_eq!(history_split_keys(1_000_001).len(), MAX_LOAD_RANGES - 1);
+    }
+
+    #[test]
+    fn split_tables_are_restored_whole_or_not_at_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk: Arc<dyn Disk> = Arc::new(LocalDisk);
+        let open = || StateFile::open(&disk, dir.path(), Arc::new(PlaintextVault)).unwrap();
+        let entry = |revision| StoreEntry::new(format!("{revision:04}").into(), revision, revision, "x".into(), None);
+        let entries = Vec::from_iter((1..=5000).map(entry).map(Arc::new));
+        let history = Vec::from_iter(entries.iter().map(|entry| HistoryRecord {
+            revision: entry.revision,
+            change: EntryChange::Put {
+                entry: entry.clone(),
+                previous: None,
+            },
+        }));
+        let (mut file, _) = open();
+        file.rewrite(&entries, &AppliedPosition::default(), || {}).unwrap();
+        file.close(split_keys(&entries), 0, history.iter()).unwrap();
+
+        let (mut file, restored) = open();
+        let restored = restored.expect("the state is trusted");
+        assert!(restored.entries.iter().map(|entry| entry.revision).eq(1..=5000));
+        assert!(restored.history.iter().map(|past| past.revision).eq(1..=5000));
+
+        file.store(vec![(b"3000".to_vec(), None)]).unwrap();
+        file.close(split_keys(&entries), 0, std::iter::empty()).unwrap();
+        assert!(open().1.is_none(), "the second range has lost an object");
     }
 
     #[test]
