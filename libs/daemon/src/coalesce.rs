@@ -2,8 +2,8 @@
 //!
 //! HTTP/2 writes every data frame separately, and TLS turns every write into a record and a system call. A connection
 //! with many streams, such as a component's watches, would pay that cost for each event. So writes go into a buffer
-//! that is flushed after each poll of the connection, and the connection yields before its poll so that ready streams
-//! can write first.
+//! that is flushed after each poll of the connection, and a connection with several streams yields before its poll so
+//! that the ready ones can write first.
 
 use std::cell::Cell;
 use std::io;
