@@ -12,7 +12,7 @@ use http::header::{ALT_SVC, CONNECTION, HeaderValue};
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -148,7 +148,7 @@ async fn serve_http2(stream: impl AsyncStream + 'static, client: Arc<ClientConne
     });
     let stream = CoalescingStream::new(stream);
     let mut poller = CoalescingPoller::new(stream.clone());
-    let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+    let mut builder = hyper::server::conn::http2::Builder::new(poller.executor());
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)

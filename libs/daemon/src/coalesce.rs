@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::task::TaskTracker;
 
 /// Writes block on the socket once this many bytes are buffered.
 const MAX_BUFFERED_BYTES: usize = 64 << 10;
@@ -126,36 +127,47 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     }
 }
 
-/// Polls a connection over a [`CoalescingStream`] stream and flushes its writes.
+/// Polls an HTTP/2 connection over a [`CoalescingStream`] and flushes its writes.
 pub struct CoalescingPoller<S> {
     stream: CoalescingStream<S>,
-    waited: bool,
+    requests: TaskTracker,
+    has_yielded: bool,
+}
+
+/// Counts a connection's open requests: hyper runs one task for each, until the end of the response's body.
+#[derive(Clone, Debug)]
+pub struct RequestExecutor(TaskTracker);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for RequestExecutor {
+    fn execute(&self, request: F) {
+        self.0.spawn(request);
+    }
 }
 
 impl<S: AsyncWrite + Unpin> CoalescingPoller<S> {
     /// `stream` must be a clone of the connection's stream.
     pub fn new(stream: CoalescingStream<S>) -> Self {
-        Self { stream, waited: false }
+        Self {
+            stream,
+            requests: TaskTracker::new(),
+            has_yielded: false,
+        }
     }
 
-    /// Yields to other ready tasks, then polls the connection and sends what it wrote.
+    /// The executor to build the connection with.
+    pub fn executor(&self) -> RequestExecutor {
+        RequestExecutor(self.requests.clone())
+    }
+
+    /// Lets the connection's other requests run, then polls the connection and sends what it wrote.
     pub fn poll<C: Future>(&mut self, connection: Pin<&mut C>, cx: &mut Context<'_>) -> Poll<C::Output> {
-        self.waited = !self.waited;
-        if self.waited {
+        // A lone request has nothing to wait for, and yielding wakes an idle thread.
+        self.has_yielded = !self.has_yielded && self.requests.len() > 1;
+        if self.has_yielded {
             // The scheduler queues a self-woken task behind the other ready ones.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        self.poll_without_yielding(connection, cx)
-    }
-
-    /// For a connection with at most one stream. It has nothing to wait for, and yielding wakes an idle thread.
-    pub(crate) fn poll_without_yielding<C: Future>(
-        &mut self,
-        connection: Pin<&mut C>,
-        cx: &mut Context<'_>,
-    ) -> Poll<C::Output> {
-        self.waited = false;
         let outcome = connection.poll(cx);
         // An error surfaces at the connection's next read or write, and a full socket wakes this task when it becomes
         // writable.
@@ -209,6 +221,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingClientStream<S> {
 mod tests {
     use std::future::poll_fn;
 
+    use hyper::rt::Executor;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -241,6 +254,21 @@ mod tests {
 
     fn poll_once<F: Future>(future: F) -> Poll<F::Output> {
         std::pin::pin!(future).poll(&mut Context::from_waker(std::task::Waker::noop()))
+    }
+
+    #[tokio::test]
+    async fn only_a_connection_with_several_open_requests_yields() {
+        for (open_requests, expected) in [(0, [true; 3]), (1, [true; 3]), (2, [false, true, false])] {
+            let mut poller = CoalescingPoller::new(CoalescingStream::new(tokio::io::sink()));
+            poller.executor().execute(async {});
+            for _ in 0..open_requests {
+                poller.executor().execute(std::future::pending());
+            }
+            tokio::task::yield_now().await;
+            let mut context = Context::from_waker(std::task::Waker::noop());
+            let was_polled = [(); 3].map(|()| poller.poll(std::pin::pin!(async {}), &mut context).is_ready());
+            assert_eq!(was_polled, expected, "{open_requests}");
+        }
     }
 
     #[tokio::test]

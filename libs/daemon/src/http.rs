@@ -18,7 +18,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use nix::sys::socket::{setsockopt, sockopt};
 use prometheus::Registry;
 use rustls::pki_types::CertificateDer;
@@ -248,15 +248,14 @@ async fn serve_connection(
         certificates,
         last: last.clone(),
     };
-    let open_requests = TaskTracker::new();
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(peer.clone());
-        hold_until_sent(service(request), open_requests.token())
+        service(request)
     });
     let outcome = if http2 {
         let stream = CoalescingStream::new(stream);
         let mut poller = CoalescingPoller::new(stream.clone());
-        let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+        let mut builder = hyper::server::conn::http2::Builder::new(poller.executor());
         builder
             .timer(TokioTimer::new())
             .max_concurrent_streams(limits.streams)
@@ -266,13 +265,7 @@ async fn serve_connection(
             .keep_alive_interval(Duration::from_secs(30))
             .keep_alive_timeout(Duration::from_secs(20));
         let connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-        let poll = |connection: Pin<&mut _>, cx: &mut Context<'_>| {
-            if open_requests.len() > 1 {
-                poller.poll(connection, cx)
-            } else {
-                poller.poll_without_yielding(connection, cx)
-            }
-        };
+        let poll = |connection: Pin<&mut _>, cx: &mut Context<'_>| poller.poll(connection, cx);
         drive(connection, poll, leaving.wait(&last), |connection| {
             connection.graceful_shutdown()
         })
@@ -293,19 +286,6 @@ async fn serve_connection(
     if let Err(error) = outcome {
         tracing::debug!(%address, %error, "connection ended");
     }
-}
-
-/// Keeps `token` until the response's body is dropped, which for a watch is long after its headers.
-async fn hold_until_sent(
-    response: ResponseFuture,
-    token: TaskTrackerToken,
-) -> Result<Response<impl http_body::Body<Data = Bytes, Error = BoxError>>, Infallible> {
-    // Unlike `map_frame`, `map_err` keeps the body's size hint.
-    let hold = move |error| {
-        let _held = &token;
-        error
-    };
-    Ok(response.await?.map(|body| body.map_err(hold)))
 }
 
 /// Disables Nagle's algorithm, and enables keepalives to detect dead peers.
