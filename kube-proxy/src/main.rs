@@ -20,6 +20,8 @@ fn main() -> ExitCode {
         }
         let config = Config::load(&flags)?;
         let listener = cli::listen(SocketAddr::new(config.bind_address, flags.secure_port))?;
+        #[cfg(target_env = "gnu")]
+        daemon::malloc::trim_periodically()?;
         kube_proxy::run(config, listener, shutdown).await
     })
 }

@@ -18,6 +18,8 @@ fn main() -> ExitCode {
         }
         let settings = KubeletSettings::load(&flags)?;
         let listener = kubelet::listen(&settings)?;
+        #[cfg(target_env = "gnu")]
+        daemon::malloc::trim_periodically()?;
         kubelet::run(settings, listener, shutdown).await
     })
 }

@@ -164,8 +164,6 @@ where
             notify::stopping();
         });
         crate::spawn(WATCHDOG.monitor());
-        #[cfg(target_env = "gnu")]
-        crate::spawn(crate::malloc::trim_periodically());
         // It has this thread to itself, so the executor keeps running when it blocks.
         watchdog::supervise("main", Box::pin(main(shutdown))).await
     });

@@ -22,7 +22,7 @@ pub mod http;
 pub mod http_client;
 mod journal;
 #[cfg(target_env = "gnu")]
-mod malloc;
+pub mod malloc;
 pub mod metrics;
 pub mod notify;
 pub mod pem;

@@ -20,13 +20,21 @@ pub(crate) fn fix_thresholds() {
     }
 }
 
-/// By itself, malloc only shrinks an arena at its end, so one live block keeps all the free pages below it.
-pub(crate) async fn trim_periodically() {
-    loop {
-        tokio::time::sleep(TRIM_INTERVAL).await;
-        // SAFETY: malloc_trim takes an integer, locks each arena, and only releases free pages.
-        unsafe { libc::malloc_trim(0) };
-    }
+/// Starts a thread that returns free pages to the kernel, for the daemons that allocate with malloc. By itself, malloc
+/// only shrinks an arena at its end, so one live block keeps all the free pages below it.
+///
+/// # Errors
+///
+/// If the thread cannot be started.
+pub fn trim_periodically() -> std::io::Result<()> {
+    let trim = || {
+        loop {
+            std::thread::sleep(TRIM_INTERVAL);
+            // SAFETY: malloc_trim takes an integer, locks each arena, and only releases free pages.
+            unsafe { libc::malloc_trim(0) };
+        }
+    };
+    std::thread::Builder::new().name("trim".into()).spawn(trim).map(drop)
 }
 
 #[cfg(test)]
