@@ -67,7 +67,6 @@ impl RuntimeListing {
 }
 
 /// The time from the end of one relist to the next.
-#[derive(Debug, PartialEq, Eq)]
 struct RelistDelay {
     /// The delay if an event arrives.
     min: Duration,

@@ -111,14 +111,20 @@ pub struct PsiLine {
 pub(crate) fn read(cgroups: &CgroupManager, path: &Path, detail: StatsDetail) -> Option<CgroupUsage> {
     let memory = open(cgroups, "memory", path)?;
     let controller = |name: &str| open(cgroups, name, path).unwrap_or_default();
-    let mut usage = match cgroups.version() {
-        CgroupVersion::V1 => read_v1(&memory, controller),
-        CgroupVersion::V2 => read_v2(&memory),
-    };
-    if detail == StatsDetail::All {
-        match cgroups.version() {
-            CgroupVersion::V1 => add_details_v1(&mut usage, &memory, controller),
-            CgroupVersion::V2 => add_details_v2(&mut usage, &memory),
+    let mut usage;
+    match cgroups.version() {
+        CgroupVersion::V1 => {
+            let (cpuacct, pids) = (controller("cpuacct"), controller("pids"));
+            usage = read_v1(&memory, &cpuacct, &pids);
+            if detail == StatsDetail::All {
+                add_details_v1(&mut usage, &memory, &cpuacct, &pids, controller);
+            }
+        }
+        CgroupVersion::V2 => {
+            usage = read_v2(&memory);
+            if detail == StatsDetail::All {
+                add_details_v2(&mut usage, &memory);
+            }
         }
     }
     Some(usage)
@@ -136,13 +142,11 @@ fn open(cgroups: &CgroupManager, controller: &str, path: &Path) -> Option<Cgroup
     CgroupDirectory::open(&cgroups.directory(controller, path)?)
 }
 
-fn read_v1(memory: &CgroupDirectory, controller: impl Fn(&str) -> CgroupDirectory) -> CgroupUsage {
-    let cpu_usage = controller("cpuacct")
-        .number("cpuacct.usage")
-        .map(|total| CgroupCpuUsage {
-            total,
-            ..Default::default()
-        });
+fn read_v1(memory: &CgroupDirectory, cpuacct: &CgroupDirectory, pids: &CgroupDirectory) -> CgroupUsage {
+    let cpu_usage = cpuacct.number("cpuacct.usage").map(|total| CgroupCpuUsage {
+        total,
+        ..Default::default()
+    });
     let memory_usage = memory.number("memory.usage_in_bytes").map(|usage| {
         let stat = memory.table("memory.stat").unwrap_or_default();
         CgroupMemoryUsage {
@@ -162,7 +166,7 @@ fn read_v1(memory: &CgroupDirectory, controller: impl Fn(&str) -> CgroupDirector
     CgroupUsage {
         cpu: cpu_usage,
         memory: memory_usage,
-        tasks: controller("pids").number("pids.current"),
+        tasks: pids.number("pids.current"),
         limits: CgroupLimits {
             memory: memory_limit,
             swap: with_swap.map(|both| both.saturating_sub(memory_limit.unwrap_or(0))),
@@ -172,10 +176,16 @@ fn read_v1(memory: &CgroupDirectory, controller: impl Fn(&str) -> CgroupDirector
     }
 }
 
-fn add_details_v1(usage: &mut CgroupUsage, memory: &CgroupDirectory, controller: impl Fn(&str) -> CgroupDirectory) {
+fn add_details_v1(
+    usage: &mut CgroupUsage,
+    memory: &CgroupDirectory,
+    cpuacct: &CgroupDirectory,
+    pids: &CgroupDirectory,
+    controller: impl Fn(&str) -> CgroupDirectory,
+) {
     let cpu = controller("cpu");
     if let Some(usage) = &mut usage.cpu {
-        let times = controller("cpuacct").table("cpuacct.stat").unwrap_or_default();
+        let times = cpuacct.table("cpuacct.stat").unwrap_or_default();
         usage.user = times.get("user") * TICK_NANOSECONDS;
         usage.system = times.get("system") * TICK_NANOSECONDS;
         let quota = cpu.table("cpu.stat").unwrap_or_default();
@@ -201,7 +211,7 @@ fn add_details_v1(usage: &mut CgroupUsage, memory: &CgroupDirectory, controller:
     // -1 means unlimited and parses as `None`.
     usage.limits.cpu_quota = cpu.number("cpu.cfs_quota_us");
     usage.limits.cpu_period = cpu.number("cpu.cfs_period_us");
-    usage.limits.tasks = controller("pids").number("pids.max");
+    usage.limits.tasks = pids.number("pids.max");
 }
 
 fn read_v2(directory: &CgroupDirectory) -> CgroupUsage {

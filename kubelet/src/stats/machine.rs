@@ -43,11 +43,11 @@ impl MachineStats {
         self.memory.saturating_sub(used)
     }
 
-    pub(crate) fn read(cgroups: &CgroupManager) -> Self {
+    pub(crate) fn read(cgroups: &CgroupManager, detail: StatsDetail) -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let stat = text("/proc/stat");
         let memory = StatTable::new(text("/proc/meminfo"));
-        let mut usage = cgroup::read(cgroups, Path::new("/"), StatsDetail::All).unwrap_or_default();
+        let mut usage = cgroup::read(cgroups, Path::new("/"), detail).unwrap_or_default();
         usage.cpu = Some(cpu(&stat));
         usage.memory = Some(memory_from_meminfo(&memory, &StatTable::new(text("/proc/vmstat"))));
         Self {
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn host_stats_can_be_read() {
-        let machine = MachineStats::read(&CgroupManager::from_mounts("", Path::new("/")));
+        let machine = MachineStats::read(&CgroupManager::from_mounts("", Path::new("/")), StatsDetail::All);
         assert!(machine.memory > machine.available_memory() && machine.available_memory() > 0);
         assert!(machine.tasks.0 > machine.tasks.1 && machine.tasks.1 > 0);
         assert!(machine.usage.cpu.is_some_and(|cpu| cpu.total > 0));

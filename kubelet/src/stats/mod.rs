@@ -150,10 +150,10 @@ impl StatsProvider {
         let read = move || {
             let mut snapshot = StatsSnapshot {
                 at: Timestamp::now(),
-                machine: MachineStats::read(&cgroups),
+                machine: MachineStats::read(&cgroups, detail),
                 ..Default::default()
             };
-            snapshot.system = system::system_containers(&cgroups, &socket, snapshot.machine.booted);
+            snapshot.system = system::system_containers(&cgroups, &socket, snapshot.machine.booted, detail);
             snapshot.pods = collect_pod_stats(&cgroups, &sandboxes, &containers, detail);
             snapshot
         };

@@ -13,9 +13,10 @@ pub(super) fn system_containers(
     cgroups: &CgroupManager,
     runtime_socket: &str,
     booted: Timestamp,
+    detail: StatsDetail,
 ) -> Vec<SystemContainerStats> {
     let service = |name, path: PathBuf, started| {
-        let usage = cgroup::read(cgroups, &path, StatsDetail::All)?;
+        let usage = cgroup::read(cgroups, &path, detail)?;
         let group = CgroupStats {
             path,
             usage,
