@@ -160,12 +160,17 @@ fn preallocate(disk: &dyn Disk, path: &Path, capacity: u32) -> io::Result<()> {
 
 fn fill_with_zeros(disk: &dyn Disk, path: &Path, capacity: u32) -> io::Result<()> {
     let file = disk.open(path, OpenMode::Empty)?;
-    let zeros = vec![0; capacity.min(FILL_WRITE_BYTES) as usize];
-    for at in (0..capacity).step_by(zeros.len().max(1)) {
-        let count = zeros.len().min((capacity - at) as usize);
-        file.write_at(&zeros[..count], u64::from(at))?;
-    }
+    write_zeros(&*file, 0, capacity)?;
     file.sync()
+}
+
+fn write_zeros(file: &dyn DiskFile, start: u32, end: u32) -> io::Result<()> {
+    let zeros = vec![0; FILL_WRITE_BYTES as usize];
+    for offset in (start..end).step_by(zeros.len()) {
+        let count = zeros.len().min((end - offset) as usize);
+        file.write_at(&zeros[..count], u64::from(offset))?;
+    }
+    Ok(())
 }
 
 impl LogSegment {
@@ -348,8 +353,7 @@ impl LogSegment {
     /// Zero-fills from the last record up to `capacity`. If the disk is full, the segment stays shorter.
     pub(super) fn clear_tail(&mut self, capacity: u32) -> io::Result<()> {
         self.file.set_size(u64::from(self.end))?;
-        let zeros = vec![0; capacity.saturating_sub(self.end) as usize];
-        self.capacity = match self.file.write_at(&zeros, u64::from(self.end)) {
+        self.capacity = match write_zeros(&*self.file, self.end, capacity) {
             Ok(()) => capacity.max(self.end),
             Err(e) if super::start_error::is_disk_full(&e) => self.end,
             Err(e) => return Err(e),
