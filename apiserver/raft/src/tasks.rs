@@ -124,6 +124,7 @@ pub(super) async fn maintain(node: Arc<RaftNode>, limits: SnapshotThresholds) {
         }
         match take_snapshot(&node).await {
             Ok(()) => bytes_at_last = appended,
+            Err(_) if node.is_stopping() => return,
             Err(error) => {
                 tracing::warn!(%error, "cannot take a snapshot, retrying");
                 tokio::time::sleep(SNAPSHOT_RETRY_INTERVAL).await;
