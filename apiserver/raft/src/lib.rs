@@ -17,6 +17,7 @@ mod election;
 mod formation;
 mod identity;
 mod leadership_transfer;
+mod load_ranges;
 mod log;
 mod metrics;
 mod network;

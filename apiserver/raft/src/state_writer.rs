@@ -8,7 +8,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use super::disk::{BackgroundJob, Disk};
-use super::state_file::{self, StateFile};
+use super::load_ranges;
+use super::state_file::StateFile;
 use super::state_machine::{AppliedState, STATE_FLUSH_INTERVAL};
 
 /// Limits the history saved at clean shutdown, so that shutdown stays fast.
@@ -101,7 +102,7 @@ fn write_backlog(applied: &AppliedState, file: &mut StateFile, pause: impl FnMut
 fn write_for_shutdown(applied: &AppliedState, file: &mut StateFile) -> Result<(), String> {
     check_space(file.free_bytes(), applied.machine.bytes(), applied.backlog_bytes())?;
     applied.flush(file, |_| {})?;
-    let split_keys = state_file::split_keys(&applied.consistent_view().entries);
+    let split_keys = load_ranges::split_keys(&applied.consistent_view().entries);
     applied
         .machine
         .with_history(MAX_SAVED_HISTORY_BYTES, |compacted, history| {
