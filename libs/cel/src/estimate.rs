@@ -1,7 +1,7 @@
 //! Static cost estimation from the declared sizes of the inputs, with upstream's costs.
 
-use crate::ast::{Fold, FoldKind, Id, Literal, Node};
-use crate::functions::{self, Cost};
+use crate::ast::{Fold, FoldKind, Id, Literal, Node, Slot};
+use crate::functions::{self, Cost, NEW_LIST_COST, SORT_BY_KEYS};
 use crate::program::Program;
 use crate::types::{Type, UNBOUNDED};
 
@@ -61,6 +61,7 @@ pub(crate) fn estimate(program: &Program) -> CostEstimate {
     let mut estimator = Estimator {
         program,
         sizes: vec![None; program.ast.len()],
+        locals: Vec::new(),
     };
     estimator.cost(program.ast.root)
 }
@@ -69,6 +70,24 @@ struct Estimator<'p> {
     program: &'p Program,
     /// The size of each node's value, if known beyond its type.
     sizes: Vec<Option<CostEstimate>>,
+    /// By slot.
+    locals: Vec<LocalLimits>,
+}
+
+/// The largest size of a local variable and of its items. Its type may have lower limits.
+#[derive(Clone, Copy)]
+struct LocalLimits {
+    size: u64,
+    item_size: u64,
+}
+
+impl LocalLimits {
+    fn of_size(size: u64) -> Self {
+        Self {
+            size,
+            item_size: UNBOUNDED,
+        }
+    }
 }
 
 impl Estimator<'_> {
@@ -89,10 +108,53 @@ impl Estimator<'_> {
         }
     }
 
+    /// The largest size of a list's or map's items, apart from their type.
+    ///
+    /// Upstream gives an item of a computed list, such as the result of `split`, the size of `self`, which is zero for an
+    /// object. That can be too low, but a higher estimate would reject rules that upstream accepts.
+    fn item_limit(&self, id: Id) -> u64 {
+        match self.program.ast.node(id) {
+            Node::Ident {
+                slot: Slot::Local(slot),
+                ..
+            } => self.locals[*slot].item_size,
+            Node::Ident { .. } | Node::Select { .. } => UNBOUNDED,
+            Node::Call { function, .. } if &**function == "_[_]" => UNBOUNDED,
+            _ => self
+                .program
+                .self_type
+                .as_ref()
+                .map_or(UNBOUNDED, |ty| self.type_size(ty).max),
+        }
+    }
+
+    fn limited_size(&self, id: Id, limit: u64) -> CostEstimate {
+        let CostEstimate { min, max } = self.type_size(self.ty(id));
+        CostEstimate {
+            min,
+            max: limit.clamp(min, max),
+        }
+    }
+
+    fn cost_with_locals(&mut self, locals: &[LocalLimits], id: Id) -> CostEstimate {
+        let depth = self.locals.len();
+        self.locals.extend(locals);
+        let cost = self.cost(id);
+        self.locals.truncate(depth);
+        cost
+    }
+
     fn cost(&mut self, id: Id) -> CostEstimate {
         let program = self.program;
         match program.ast.node(id) {
             Node::Literal(_) => exactly(0),
+            Node::Ident {
+                slot: Slot::Local(slot),
+                ..
+            } => {
+                self.sizes[id as usize] = Some(self.limited_size(id, self.locals[*slot].size));
+                exactly(1)
+            }
             Node::Ident { .. } | Node::TypeName(_) => exactly(1),
             Node::Select { operand, test, .. } => {
                 let below = self.cost(*operand);
@@ -123,13 +185,19 @@ impl Estimator<'_> {
             }
             Node::Fold(fold) => self.fold(id, fold),
             Node::Bind { init, body, .. } => {
-                let cost = self.cost(*init).add(self.cost(*body)).add(exactly(10));
+                let cost = self.cost(*init).add(exactly(10));
+                let local = LocalLimits {
+                    size: self.size(*init).max,
+                    item_size: self.item_limit(*init),
+                };
+                let cost = cost.add(self.cost_with_locals(&[local], *body));
                 self.sizes[id as usize] = Some(self.size(*body));
                 cost
             }
-            Node::OptMap { target, body, .. } => {
+            Node::OptMap { target, body, flat, .. } => {
                 let target = self.cost(*target);
-                target.add(target).add(self.cost(*body)).add(exactly(14))
+                let body = self.cost_with_locals(&[LocalLimits::of_size(UNBOUNDED)], *body);
+                target.add(target).add(body).add(exactly(12 + u64::from(!flat)))
             }
             Node::Call { target, args, .. } => {
                 let all: Vec<Id> = target.iter().chain(args).copied().collect();
@@ -154,7 +222,8 @@ impl Estimator<'_> {
 
     fn fold(&mut self, id: Id, fold: &Fold) -> CostEstimate {
         let range = self.cost(fold.range);
-        let body = self.cost(fold.body);
+        let locals = vec![LocalLimits::of_size(self.item_limit(fold.range)); 1 + usize::from(fold.key.is_some())];
+        let body = self.cost_with_locals(&locals, fold.body);
         let count = self.size(fold.range);
         let from = |max: u64, min: u64| CostEstimate { min, max };
         let append = body.add(exactly(12));
@@ -168,7 +237,7 @@ impl Estimator<'_> {
             FoldKind::TransformMap | FoldKind::TransformMapEntry => (30, body.add(exactly(2)), 1),
         };
         let step = match fold.filter {
-            Some(filter) => self.cost(filter).add(step.union(exactly(1))),
+            Some(filter) => self.cost_with_locals(&locals, filter).add(step.union(exactly(1))),
             None => step,
         };
         if !matches!(fold.kind, FoldKind::All | FoldKind::Exists | FoldKind::ExistsOne) {
@@ -187,13 +256,15 @@ impl Estimator<'_> {
             return exactly(1);
         };
         let size = |at: usize| args.get(at).map_or(exactly(1), |id| self.size(*id));
-        let result = self.result_size(function, args);
+        let result = self.result_size(id, function, args);
         let cost = match functions::get(*builtin).function.cost {
             Cost::Fixed(cost) => exactly(cost),
-            // Upstream uses the affix size for the estimate, but the string size at runtime.
-            Cost::Scan if matches!(&**function, "startsWith" | "endsWith") => size(1).tenth(),
+            Cost::Affix => size(1).tenth(),
+            Cost::Scan if matches!(self.ty(args[0]), Type::Bytes(_)) => exactly(size(0).max.min(1)),
             Cost::Scan => size(0).tenth(),
-            Cost::Rewrite => size(0).times(exactly(2)).tenth(),
+            Cost::NewList => self.new_list(function, args, result.unwrap_or(UNKNOWN)),
+            Cost::Reverse if matches!(self.ty(args[0]), Type::List(..)) => self.new_list(function, args, size(0)),
+            Cost::Rewrite | Cost::Reverse => size(0).times(exactly(2)).tenth(),
             Cost::Join => result.unwrap_or(UNKNOWN).tenth(),
             Cost::Match => {
                 let pattern = size(1).each(|n| n.div_ceil(4));
@@ -239,12 +310,45 @@ impl Estimator<'_> {
         cost
     }
 
+    /// The cost of a function of the list extension, from the estimated size of its result.
+    fn new_list(&self, function: &str, args: &[Id], size: CostEstimate) -> CostEstimate {
+        let has_text_keys = match args.last().map(|id| self.ty(*id)) {
+            Some(Type::List(item, ..)) => matches!(**item, Type::String(_) | Type::Bytes(_) | Type::Dyn),
+            _ => true,
+        };
+        let items = match (function, args) {
+            ("sort" | SORT_BY_KEYS, _) if has_text_keys => size.add(size).add(size.tenth()),
+            ("sort" | SORT_BY_KEYS | "distinct", _) => size.add(size),
+            ("flatten", [_, levels]) => size.times(self.literal_count(*levels).map_or(UNKNOWN, exactly)),
+            _ => size,
+        };
+        items.add(exactly(NEW_LIST_COST))
+    }
+
+    /// The value of an integer literal, or zero if it is negative.
+    fn literal_count(&self, id: Id) -> Option<u64> {
+        match self.program.ast.node(id) {
+            Node::Literal(Literal::Int(count)) => Some(u64::try_from(*count).unwrap_or(0)),
+            _ => None,
+        }
+    }
+
     /// Estimates the size of a call's result, if possible.
-    fn result_size(&self, function: &str, args: &[Id]) -> Option<CostEstimate> {
+    fn result_size(&self, id: Id, function: &str, args: &[Id]) -> Option<CostEstimate> {
         let size = |at: usize| args.get(at).map_or(exactly(0), |id| self.size(*id));
         Some(match function {
             "_+_" => size(0).add(size(1)),
-            "dyn" | "lowerAscii" | "upperAscii" | "trim" | "reverse" => size(0),
+            "dyn" | "lowerAscii" | "upperAscii" | "trim" | "reverse" | "flatten" => size(0),
+            "_[_]" => self.limited_size(id, self.item_limit(args[0])),
+            "string" | "bytes" if matches!(self.ty(args[0]), Type::Bytes(_)) => size(0),
+            "strings.quote" => size(0).union(size(0).add(size(0))).add(exactly(2)),
+            "lists.range" => self.literal_count(args[0]).map_or(UNKNOWN, exactly),
+            "slice" => {
+                let end = self.literal_count(args[2]).unwrap_or(size(0).max);
+                exactly(end.saturating_sub(self.literal_count(args[1]).unwrap_or(0)))
+            }
+            // Upstream takes the number of comparisons as the size.
+            "sort" | SORT_BY_KEYS | "distinct" => size(0).times(size(0)),
             "split" => {
                 let limit = match args.get(2).map(|id| self.program.ast.node(*id)) {
                     Some(Node::Literal(Literal::Int(limit))) => u64::try_from(*limit).ok(),

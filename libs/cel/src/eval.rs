@@ -174,13 +174,14 @@ impl<'a> Evaluator<'a, '_, '_, '_> {
 
     #[inline(never)]
     fn opt_select(&mut self, operand: Id, field: &'a str) -> Result<'a> {
-        let value = self.operand(operand)?;
-        self.fuel.charge(IDENT)?;
-        match value {
+        let selected = match self.operand(operand)? {
             Value::Optional(None) => Ok(Value::Optional(None)),
             Value::Optional(Some(inner)) => self.member_optional(&inner, field),
             value => self.member_optional(&value, field),
-        }
+        };
+        let is_absent = matches!(selected, Ok(Value::Optional(None)));
+        self.fuel.charge(if is_absent { 0 } else { IDENT })?;
+        selected
     }
 
     #[inline(never)]
@@ -188,6 +189,9 @@ impl<'a> Evaluator<'a, '_, '_, '_> {
         if let (true, [from, index]) = (is_index(name), args) {
             let values = [self.operand(*from)?, self.attribute_part(*index)?];
             return self.invoke(name, &values, builtin, true);
+        }
+        if let ("or" | "orValue", Some(target), [fallback]) = (name, target, args) {
+            return self.optional_or(name, target, *fallback, builtin);
         }
         let mut values = Vec::with_capacity(args.len() + 1);
         let mut error = None;
@@ -206,6 +210,17 @@ impl<'a> Evaluator<'a, '_, '_, '_> {
             }
             None => self.invoke(name, &values, builtin, priced),
         }
+    }
+
+    /// Evaluates the fallback only for an empty optional. Like `||`, the operation itself is free.
+    #[inline(never)]
+    fn optional_or(&mut self, name: &str, target: Id, fallback: Id, builtin: Option<usize>) -> Result<'a> {
+        let target = self.eval(target)?;
+        let fallback = match target {
+            Value::Optional(Some(_)) => Value::Optional(None),
+            _ => self.eval(fallback)?,
+        };
+        self.invoke(name, &[target, fallback], builtin, false)
     }
 
     #[inline(never)]

@@ -1,4 +1,4 @@
-//! The Common Expression Language as used by Kubernetes 1.35: parser, type checker, cost estimator and evaluator,
+//! The Common Expression Language as used by Kubernetes: parser, type checker, cost estimator and evaluator,
 //! without I/O.
 //!
 //! An [`Env`] declares the variables; [`Env::compile`] compiles source text to a [`Program`]; [`Program::run`]

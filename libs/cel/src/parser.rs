@@ -523,6 +523,31 @@ impl Parser<'_> {
         }
     }
 
+    /// Binds the list to a variable, so that it is evaluated once, and sorts it by the result of `map(item, key)`.
+    fn sort_by(&mut self, list: Id, item: Id, key: Id, at: u32) -> Result<Id, Issue> {
+        let name: Arc<str> = "@list".into();
+        let variable = Node::Ident {
+            name: name.clone(),
+            slot: Slot::Unknown,
+        };
+        let keys = Fold {
+            kind: FoldKind::Map,
+            range: self.add(variable.clone(), at)?,
+            key: None,
+            item: self.variable(item)?,
+            filter: None,
+            body: key,
+        };
+        let sort = Node::Call {
+            function: crate::functions::SORT_BY_KEYS.into(),
+            target: Some(self.add(variable, at)?),
+            args: vec![self.add(Node::Fold(Box::new(keys)), at)?],
+            builtin: None,
+        };
+        let body = self.add(sort, at)?;
+        self.add(Node::Bind { name, init: list, body }, at)
+    }
+
     fn member_macro(&mut self, target: Id, name: &str, args: &[Id], at: u32) -> Result<Option<Id>, Issue> {
         use FoldKind::*;
         let qualifier = match self.ast.node(target) {
@@ -546,6 +571,9 @@ impl Parser<'_> {
                     at,
                 )
                 .map(Some);
+        }
+        if let ("sortBy", [item, key]) = (name, args) {
+            return self.sort_by(target, *item, *key, at).map(Some);
         }
         // The kind, whether there are two variables, and whether there is a filter before the body.
         let (kind, pair, filtered) = match (name, args.len()) {

@@ -106,6 +106,7 @@ impl Env {
             types: checked.types,
             patterns: checked.patterns,
             max_dyn_size: self.max_dyn_size,
+            self_type: self.variable("self").map(|(_, ty)| ty.clone()),
         })
     }
 }
@@ -129,6 +130,8 @@ pub struct Program {
     pub(crate) patterns: PatternCache,
     pub(crate) folded: Vec<Folded>,
     pub(crate) max_dyn_size: Option<Size>,
+    /// The type of `self` in a validation rule.
+    pub(crate) self_type: Option<Type>,
 }
 
 impl Program {

@@ -497,8 +497,9 @@ impl<'a> Value<'a> {
     pub(crate) fn cost_size(&self, fuel: &mut Fuel<'_>) -> Result<u64, Error> {
         if let Value::Opaque(opaque) = self {
             return Ok(match **opaque {
-                Opaque::Ip(IpAddr::V4(_)) | Opaque::Cidr(IpAddr::V4(_), _) => 4,
-                Opaque::Ip(IpAddr::V6(_)) | Opaque::Cidr(IpAddr::V6(_), _) => 16,
+                Opaque::Ip(IpAddr::V4(_)) => 4,
+                Opaque::Ip(IpAddr::V6(_)) => 16,
+                Opaque::Cidr(_, prefix_length) => u64::from(prefix_length).div_ceil(8),
                 _ => 1,
             });
         }

@@ -49,6 +49,8 @@ fn nesting_is_bounded() {
                 ("!", "true", ""),
                 ("-", "1", ""),
                 ("[1].map(x, ", "x", ")"),
+                ("[1].sortBy(x, ", "x", ")[0]"),
+                ("optional.none().orValue(", "1", ")"),
                 ("cel.bind(a, 1, ", "a", ")"),
                 ("optional.of(", "1", ")"),
                 ("true ? ", "1", " : 1"),
@@ -94,6 +96,7 @@ fn growth_is_bounded() {
         }
         attempt(&format!("{nested} == {nested}"));
         attempt(&nested);
+        attempt(&format!("{nested}.flatten(200)"));
         attempt(&format!("'%s'.format([{nested}])"));
         attempt(
             "'a'.replace('', 'bbbbbbbbbb').replace('', 'bbbbbbbbbb').replace('', 'cccccccccccc').replace('', 'cccccccccccccc').replace('', 'ddddddd')",
@@ -178,6 +181,11 @@ fn string_and_list_growth_is_bounded() {
         "sets.equivalent(object.list.map(a, [a]), object.list.map(a, [a]))",
         "object.list.exists(a, object.text.contains(object.text + 'y'))",
         "'%s%s'.format([object.list.map(x, object.text), object.list.map(x, object.text)])",
+        "object.list.map(x, object.list).flatten().size()",
+        "object.list.slice(0, 600).map(x, object.list.reverse()).size()",
+        "object.list.distinct()",
+        "object.list.sortBy(x, -x)",
+        "lists.range(1000000).size()",
         "object.list.map(x, base64.encode(bytes(object.text))).size()",
     ] {
         let outcome = run(expression, &data);

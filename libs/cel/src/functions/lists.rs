@@ -39,6 +39,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         Cost::Items,
         COMPARABLE,
     ),
+    f("includes", includes, Cost::Items, "dyn.(dyn)bool"),
 ];
 
 fn list<'v, 'a>(args: &'v [Value<'a>]) -> std::result::Result<&'v List<'a>, Error> {
@@ -96,6 +97,15 @@ fn extreme<'a>(args: &[Value<'a>], fuel: &mut Fuel<'_>, name: &str, wanted: Orde
         }
     }
     best.ok_or_else(|| Error::value(format!("{name} called on empty list")))
+}
+
+/// Treats a value that is not a list as a list of one item.
+fn includes<'a>(args: &[Value<'a>], fuel: &mut Fuel<'_>) -> Result<'a> {
+    match args {
+        [Value::List(list), wanted] => super::sets::has(list, wanted, fuel).map(Value::Bool),
+        [single, wanted] => equal(single, wanted, fuel).map(Value::Bool),
+        _ => Err(Error::no_such_overload()),
+    }
 }
 
 pub(super) fn index_of<'a>(list: &List<'a>, wanted: &Value<'a>, fuel: &mut Fuel<'_>, last: bool) -> Result<'a> {

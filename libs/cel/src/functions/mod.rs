@@ -5,6 +5,7 @@ mod encoders;
 mod format;
 #[cfg(test)]
 mod fuzz_tests;
+mod list_extensions;
 mod lists;
 mod math;
 mod net;
@@ -18,6 +19,7 @@ mod strings;
 pub(crate) mod time;
 pub(crate) mod url;
 
+pub(crate) use list_extensions::SORT_BY_KEYS;
 pub(crate) use regex::PatternCache;
 
 use std::collections::HashMap;
@@ -35,8 +37,14 @@ pub(crate) type Run = for<'a> fn(&[Value<'a>], &mut Fuel<'_>) -> Result<Value<'a
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cost {
     Fixed(u64),
-    /// A traversal of the first argument.
+    /// A traversal of the first argument, if it is a string.
     Scan,
+    /// A traversal of the prefix or suffix in the second argument.
+    Affix,
+    /// [`NEW_LIST_COST`], and a cost for the items that the function charges before it does the work.
+    NewList,
+    /// `NewList` for a list, `Rewrite` for a string.
+    Reverse,
     /// A traversal of the first argument plus building the result.
     Rewrite,
     /// A traversal of the result, twice.
@@ -89,6 +97,8 @@ const fn f(name: &'static str, run: Run, cost: Cost, overloads: &'static str) ->
 }
 
 const ONE: Cost = Cost::Fixed(1);
+/// A call and an empty list.
+pub(crate) const NEW_LIST_COST: u64 = 11;
 
 struct FunctionTable {
     functions: Vec<DeclaredFunction>,
@@ -103,6 +113,7 @@ fn table() -> &'static FunctionTable {
             time::FUNCTIONS,
             strings::FUNCTIONS,
             lists::FUNCTIONS,
+            list_extensions::FUNCTIONS,
             sets::FUNCTIONS,
             optional::FUNCTIONS,
             regex::FUNCTIONS,
@@ -231,13 +242,18 @@ pub(crate) fn price(cost: Cost, args: &[Value<'_>], result: &Value<'_>, fuel: &m
     };
     Ok(match cost {
         Cost::Fixed(cost) => cost,
-        Cost::Scan => tenth(size(0)?),
-        Cost::Rewrite => tenth(size(0)?.saturating_mul(2)),
+        Cost::Scan if matches!(args, [Value::String(_), ..]) => tenth(size(0)?),
+        Cost::Scan => size(0)?.min(1),
+        Cost::Affix => tenth(size(0)?.min(size(1)?)),
+        Cost::NewList => NEW_LIST_COST,
+        Cost::Reverse if matches!(args, [Value::List(_)]) => NEW_LIST_COST,
+        Cost::Rewrite | Cost::Reverse => tenth(size(0)?.saturating_mul(2)),
         Cost::Join => tenth(result.cost_size(fuel)?.saturating_mul(2)),
         Cost::Match => tenth(size(0)? + 1).saturating_mul(size(1)?.div_ceil(4)),
         Cost::Contains => tenth(size(0)?).saturating_mul(tenth(size(1)?)),
         Cost::Compare => match args {
-            [Value::Int(_) | Value::Double(_) | Value::Uint(_) | Value::Bool(_), _] => 1,
+            [Value::Int(_) | Value::Double(_) | Value::Uint(_) | Value::Bool(_), _]
+            | [Value::Opaque(_), Value::Opaque(_)] => 1,
             _ => tenth(size(0)?.min(size(1)?)),
         },
         Cost::Concat => match args {

@@ -19,7 +19,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
         "sign",
         |a, _| one(a).map(|q| Value::Int(sign(q))),
         ONE,
-        "Quantity.()int",
+        "(Quantity)int|Quantity.()int",
     ),
     f(
         "isInteger",

@@ -42,7 +42,7 @@ fn pair<'a>(args: &[Value<'a>], fuel: &mut Fuel<'_>, holds: Test) -> Result<'a> 
     }
 }
 
-fn has(list: &List<'_>, item: &Value<'_>, fuel: &mut Fuel<'_>) -> std::result::Result<bool, Error> {
+pub(super) fn has(list: &List<'_>, item: &Value<'_>, fuel: &mut Fuel<'_>) -> std::result::Result<bool, Error> {
     for other in list.iter() {
         if equal(item, &other?, fuel)? {
             return Ok(true);

@@ -16,13 +16,13 @@ pub(super) const FUNCTIONS: &[Function] = &[
     f(
         "startsWith",
         |a, l| test(a, l, |s, t| s.starts_with(t)),
-        Cost::Scan,
+        Cost::Affix,
         "string.(string)bool",
     ),
     f(
         "endsWith",
         |a, l| test(a, l, |s, t| s.ends_with(t)),
-        Cost::Scan,
+        Cost::Affix,
         "string.(string)bool",
     ),
     f(
@@ -64,9 +64,12 @@ pub(super) const FUNCTIONS: &[Function] = &[
     ),
     f(
         "reverse",
-        |a, l| map(a, l, |s| s.chars().rev().collect()),
-        Cost::Rewrite,
-        "string.()string",
+        |args, fuel| match args {
+            [Value::List(list)] => super::list_extensions::reverse(list, fuel),
+            _ => map(args, fuel, |s| s.chars().rev().collect()),
+        },
+        Cost::Reverse,
+        "string.()string|list(A).()list(A)",
     ),
     f(
         "replace",
