@@ -20,7 +20,7 @@ use endpoints::aggregation::config::AggregationConfig;
 use endpoints::flowcontrol::{FlowControl, InflightLimits};
 use endpoints::http::metrics::ServerMetrics;
 use endpoints::http::stack::{serve, stack};
-use endpoints::http::{ServerState, logs};
+use endpoints::http::{ServerState, kubelet_clients};
 use http::Method;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2::SendRequest;
@@ -185,7 +185,7 @@ impl InMemoryServer {
             address: "127.0.0.1:1".into(),
             proxied: outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, None).unwrap()),
             aggregator: Arc::new(Aggregator::new(aggregation, outgoing.clone()).unwrap()),
-            nodes: logs::KubeletClients::new(
+            nodes: kubelet_clients::KubeletClients::new(
                 Arc::new(|address| Ok(raft::endpoint(address)?.connect_lazy())),
                 outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, None).unwrap()),
             ),

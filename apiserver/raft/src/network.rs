@@ -74,6 +74,14 @@ pub fn channel_transports(connect: ChannelFactory) -> PeerTransportFactory {
 
 /// Channels over mutual TLS; `tls` must offer ALPN `h2`.
 pub fn tls_channels(tls: Arc<rustls::ClientConfig>) -> ChannelFactory {
+    tls_channels_to(endpoint, tls)
+}
+
+/// Like [`tls_channels`], with other settings than those of [`endpoint`].
+pub fn tls_channels_to(
+    endpoint: fn(&str) -> Result<Endpoint, tonic::transport::Error>,
+    tls: Arc<rustls::ClientConfig>,
+) -> ChannelFactory {
     Arc::new(move |address| {
         let tls = tls.clone();
         let connect = move |uri: Uri| {

@@ -68,7 +68,8 @@ pub(crate) async fn serve(
     let config = admin.tls.config(&["h2", "http/1.1"])?;
     admin.tls.reload_on_change(shutdown.clone());
     let limits = ServerLimits {
-        connections: 1024,
+        // API servers open one for each log, exec, attach and port forwarding stream.
+        connections: 4096,
         drain: Duration::from_secs(2),
         ..ServerLimits::default()
     };

@@ -1,16 +1,10 @@
-//! `pods/log`: streams logs from the pod's kubelet over gRPC. Also holds the kubelet connections.
-
-use std::collections::HashMap;
-use std::time::{Duration, Instant};
+//! `pods/log`: streams logs from the pod's kubelet over gRPC.
 
 use api::{At, Error, FieldError, GroupKind};
-use egress::EgressClient;
 use futures_util::StreamExt;
 use http::StatusCode;
-use parking_lot::Mutex;
 use proto::node::node_client::NodeClient;
 use proto::node::{ContainerRef, LogsReply, LogsRequest};
-use raft::ChannelFactory;
 use registry::{AuthorizedRequest, Registry, find};
 use serde_json::Value;
 use store::ReadAt;
@@ -20,56 +14,9 @@ use types::meta;
 
 use super::ServerState;
 use super::body::{BodyError, Response, TEXT, build_response, full, stream};
+use super::kubelet_clients::StreamPermit;
 use super::query::Query;
 use super::request_info::RequestInfo;
-
-/// How long an unused connection is cached. Calls in progress survive eviction.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Lazily created, cached connections to kubelets.
-pub struct KubeletClients {
-    connect: ChannelFactory,
-    /// HTTPS client for upstream kubelets.
-    upstream: EgressClient,
-    /// By address, with the time of the last request.
-    channels: Mutex<HashMap<String, (Channel, Instant)>>,
-}
-
-impl KubeletClients {
-    pub fn new(connect: ChannelFactory, stock: EgressClient) -> Self {
-        Self {
-            connect,
-            upstream: stock,
-            channels: Mutex::default(),
-        }
-    }
-
-    pub(crate) fn upstream_client(&self) -> &EgressClient {
-        &self.upstream
-    }
-
-    /// A client for the kubelet at `host:port`.
-    ///
-    /// # Errors
-    ///
-    /// The address is invalid.
-    pub(crate) fn client(&self, address: &str) -> Result<NodeClient<Channel>, Error> {
-        self.client_at(address, Instant::now())
-    }
-
-    fn client_at(&self, address: &str, now: Instant) -> Result<NodeClient<Channel>, Error> {
-        let mut channels = self.channels.lock();
-        if let Some((channel, used)) = channels.get_mut(address) {
-            *used = now;
-            return Ok(NodeClient::new(channel.clone()));
-        }
-        let channel = (self.connect)(address).map_err(Error::internal)?;
-        // Evict idle connections whenever a new one is added.
-        channels.retain(|_, (_, used)| now.duration_since(*used) < IDLE_TIMEOUT);
-        channels.insert(address.to_owned(), (channel.clone(), now));
-        Ok(NodeClient::new(channel))
-    }
-}
 
 /// The requested pod, in its storage version.
 ///
@@ -87,16 +34,17 @@ pub(crate) fn node(pod: &Value) -> Option<&str> {
     name.filter(|name| !name.is_empty())
 }
 
-/// A client of a pod's kubelet.
+/// A client for one stream to a pod's kubelet.
 ///
 /// # Errors
-/// 400 when it has no node yet; 500 when the node has no address.
-pub(crate) async fn kubelet(state: &ServerState, pod: &Value) -> Result<NodeClient<Channel>, Error> {
+/// 400 when it has no node yet; 429 for too many streams; 500 when the node has no address.
+pub(crate) async fn kubelet(state: &ServerState, pod: &Value) -> Result<(NodeClient<Channel>, StreamPermit), Error> {
     let Some(node) = node(pod) else {
         let name = meta::text(pod, "name");
         return Err(Error::bad_request(format!("pod {name} does not have a host assigned")));
     };
-    state.nodes.client(&node_address(&state.registry, node).await?)
+    let address = node_address(&state.registry, node).await?;
+    state.nodes.stream_client(&address, meta::text(pod, "namespace"))
 }
 
 /// `host:port` of a node's kubelet.
@@ -212,7 +160,7 @@ pub(crate) async fn logs(
         *response.status_mut() = StatusCode::NO_CONTENT;
         return Ok(response);
     };
-    let mut client = kubelet(state, &pod).await?;
+    let (mut client, permit) = kubelet(state, &pod).await?;
     let flag = |name: &str| query.flag(name) == Some(true);
     let request = LogsRequest {
         container: Some(ContainerRef {
@@ -237,7 +185,7 @@ pub(crate) async fn logs(
         .into_inner();
     let gauge = state.metrics.long_running(&state.registry, info);
     let chunks = replies.map(move |reply| {
-        let _counted = &gauge;
+        let _counted = (&gauge, &permit);
         reply.map(|LogsReply { data }| data).map_err(BodyError::from)
     });
     // End at shutdown, or a following client would block it.
@@ -290,30 +238,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[tokio::test]
-    async fn idle_kubelet_connections_are_evicted() {
-        let connect = |address: &str| {
-            let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))?;
-            Ok(endpoint.connect_lazy())
-        };
-        let store = std::sync::Arc::new(store::MemoryStore::new(|value, _| value.to_vec()));
-        let stock =
-            egress::Egress::new(store).direct(egress::tls::config(&egress::tls::TrustRoots::Unchecked, None).unwrap());
-        let nodes = KubeletClients::new(std::sync::Arc::new(connect), stock);
-        let connected = || {
-            let mut connected: Vec<String> = nodes.channels.lock().keys().cloned().collect();
-            connected.sort();
-            connected
-        };
-        let start = Instant::now();
-        nodes.client_at("a:1", start).unwrap();
-        nodes.client_at("b:1", start).unwrap();
-        nodes.client_at("b:1", start + IDLE_TIMEOUT / 2).unwrap();
-        assert_eq!(connected(), ["a:1", "b:1"]);
-        nodes.client_at("c:1", start + IDLE_TIMEOUT).unwrap();
-        assert_eq!(connected(), ["b:1", "c:1"]);
-    }
 
     #[test]
     fn log_options_are_validated() {

@@ -21,10 +21,11 @@ mod estimate;
 mod flow;
 pub(crate) mod guard;
 mod gzip_stream;
+pub mod kubelet_clients;
 pub mod layer;
 pub(crate) mod list;
 pub(crate) mod list_encoder;
-pub mod logs;
+pub(crate) mod logs;
 pub mod metrics;
 pub(crate) mod negotiate;
 mod openapi;
@@ -79,7 +80,7 @@ pub struct ServerState {
     /// API servers of other versions.
     pub peers: PeerProxy,
     /// Connections to kubelets.
-    pub nodes: logs::KubeletClients,
+    pub nodes: kubelet_clients::KubeletClients,
     pub explanations: Explanations,
     /// Resource usage of nodes and pods.
     pub usage: UsageCollector,

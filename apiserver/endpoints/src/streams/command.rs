@@ -49,7 +49,7 @@ pub(crate) async fn handle(
         return Err(Error::bad_request("you must specify at least 1 command for exec"));
     }
     let accepted = accept(request.headers(), remote::SPDY_PROTOCOLS, remote::WEBSOCKET_PROTOCOLS)?;
-    let mut client = kubelet(&state, &pod).await?;
+    let (mut client, permit) = kubelet(&state, &pod).await?;
     let node = node(&pod).unwrap_or_default().to_owned();
     let open = ExecOpen {
         container: Some(ContainerRef {
@@ -91,6 +91,7 @@ pub(crate) async fn handle(
         &accepted,
         upgrade,
         move |connection| async move {
+            let _permit = permit;
             match remote::serve(connection, transport, protocol, options).await {
                 Ok(served) => bridge(served, options, to_node, from_node).await,
                 Err(error) => tracing::debug!(%error, "remote command not served"),

@@ -42,9 +42,10 @@ pub(crate) async fn handle(
         port_forward::WEBSOCKET_PROTOCOLS,
     )?;
     let pod = pod(&state, &access).await?;
-    let client = kubelet(&state, &pod).await?;
+    let (client, permit) = kubelet(&state, &pod).await?;
     let phase = pod.at("/status/phase").and_then(|phase| phase.as_str()).unwrap_or("");
-    if phase != "Running" {
+    // A pending pod has a network once its init containers run.
+    if !matches!(phase, "Pending" | "Running") {
         return Err(Error::bad_request(format!(
             "unable to forward port because pod is not running. Current status={phase}"
         )));
@@ -63,6 +64,7 @@ pub(crate) async fn handle(
         &accepted,
         upgrade,
         move |connection| async move {
+            let _permit = permit;
             let mut connections = match port_forward::serve(connection, transport, protocol, &ports).await {
                 Ok(connections) => connections,
                 Err(error) => return tracing::debug!(%error, "port forwarding not served"),

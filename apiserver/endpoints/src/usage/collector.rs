@@ -13,7 +13,8 @@ use proto::node::StatsRequest;
 use registry::Registry;
 
 use super::sample::{NodeUsage, StatsSummary};
-use crate::http::logs::{KubeletClients, node_address, node_error};
+use crate::http::kubelet_clients::KubeletClients;
+use crate::http::logs::{node_address, node_error};
 use crate::http::{ServerState, upstream_kubelet};
 
 const CACHE_TTL: Duration = Duration::from_secs(10);
