@@ -44,6 +44,7 @@ DIFFERENTIAL_API = "binary(=differential) & test(/^(api|encodings)::/)"
 DIFFERENTIAL = f"binary(=differential) - ({DIFFERENTIAL_API})"
 GATEWAY_APPLICATIONS = "binary(=routing) & test(/^applications::/)"
 NGINX_COMPARISON = "binary(=routing) & test(/^nginx_comparison::/)"
+CEL_COMPARISON = "binary_id(=cel::upstream)"
 GROWTH = "test(/growth/) - package(growth)"
 CHAOS = "binary(=chaos)"
 STORE_SIMULATION = "binary_id(=raft::members)"
@@ -92,7 +93,7 @@ FULL: dict[str, Part] = {
             "tinyproxy",
         ),
     ),
-    "differential": Part(DIFFERENTIAL, ("kubernetes",)),
+    "differential": Part(DIFFERENTIAL, ("kubernetes", "stream-client")),
     "gateway": Part(
         any_of(GATEWAY_APPLICATIONS, NGINX_COMPARISON, "binary(=routing) & test(/^malformed::/)"),
         ("coredns", "gateway-applications", "h2spec", "nginx", "oauth2-proxy", "prometheus", "s3-server"),
@@ -142,12 +143,12 @@ MAIN = Part(
     ),
     (
         *("kubernetes", "peers", "pods-client", "playwright", "prometheus", "pebble", "tinyproxy", "grpc-go"),
-        *("debian-host", "nginx"),
+        *("cel-calls", "debian-host", "nginx"),
     ),
     profile="default",
 )
 UNIT = Part(
-    f"(kind(lib) | kind(bin) | package(api) | package(cel)) - {UNIT_TESTS_WITH_REQUIREMENTS}",
+    f"(kind(lib) | kind(bin) | package(api) | package(cel)) - {UNIT_TESTS_WITH_REQUIREMENTS} - {CEL_COMPARISON}",
     packages=None,
     profile="default",
 )
@@ -157,6 +158,7 @@ SKIPPABLE: dict[str, str] = {
     "age": any_of("binary(=systemd) & test(/^volume_backup::/)", LIFECYCLE),
     "ansible": "test(=clients_work_unchanged)",
     "arm64-toolchain": f"{PLATFORMS} & test(arm64)",
+    "cel-calls": CEL_COMPARISON,
     "containerd": "binary(=containerd) | binary(=local) | binary(=cluster) | binary(=clients) | binary(=chaos)",
     "containerd-2": f"({PLATFORMS} & test(containerd_2)) | test(/^containerd_registries::/)",
     "coredns": "test(/^(applications|node_network)::dns_/)",
@@ -199,6 +201,7 @@ SKIPPABLE: dict[str, str] = {
     "s3-server": any_of(
         "binary(=systemd) & test(/^(s3|cluster_services|volume_backup|manual::tutorial)::/)", LIFECYCLE
     ),
+    "stream-client": "test(/^node::streams::/)",
     "systemd-resolved": "test(/^node_network::dns_/)",
     "tinyproxy": "test(/^acme::orders::.*proxy|^cluster_services::/)",
 }

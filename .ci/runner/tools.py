@@ -153,6 +153,7 @@ TOOLS: dict[str, Tool] = {
     ),
     "biome": npm("@biomejs/biome@2.2.4"),
     "cargo-deny": crate("cargo-deny", "0.19.0"),
+    "cel-calls": go_program("celcalls"),
     # Only Debian's testing suite has it. User namespaces also need a newer runc than Debian 12's.
     "containerd-2": Tool(
         f"""
@@ -314,6 +315,7 @@ TOOLS: dict[str, Tool] = {
     "s3-client": conda("minio-client=2025.08.13.08.35.41"),
     "s3-server": conda("minio-server=2025.01.20.14.49.07"),
     "socket-relay": go_program("socketrelay"),
+    "stream-client": go_program("streamclient"),
     "systemd-resolved": debian("systemd-resolved"),
     "tinyproxy": debian("tinyproxy-bin"),
     "typescript": npm("typescript@5.9.3"),

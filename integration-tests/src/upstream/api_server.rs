@@ -170,9 +170,13 @@ impl ApiServer {
         std::fs::read_to_string(self.log(name)).unwrap_or_default()
     }
 
-    /// kubectl as a superuser, because upstream's server has no binding for Keelson's administrator group.
+    /// A superuser's, because upstream's server has no binding for Keelson's administrator group.
+    pub fn kubeconfig(&self) -> PathBuf {
+        self.pki().join("emergency.kubeconfig")
+    }
+
     pub fn kubectl(&self) -> Kubectl {
-        Kubectl::new("kubectl".into(), self.pki().join("emergency.kubeconfig"))
+        Kubectl::new("kubectl".into(), self.kubeconfig())
     }
 
     /// A REST client for the same superuser.

@@ -2,6 +2,7 @@
 
 mod kubelet;
 mod proxy;
+mod streams;
 
 use integration_tests::{Cluster, poll};
 
