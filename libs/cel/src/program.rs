@@ -139,6 +139,14 @@ impl Program {
         &self.types[self.ast.root as usize]
     }
 
+    /// Whether `reverse()` is called on a value that may be a string or a list. Release 0.2.0 typed the result as a
+    /// string, so a dynamic output must still be accepted where a string is required.
+    pub fn reverses_dynamic_value(&self) -> bool {
+        (0..).zip(&self.types).any(|(id, ty)| {
+            ty.is_dyn() && matches!(self.ast.node(id), Node::Call { function, .. } if &**function == "reverse")
+        })
+    }
+
     /// Estimates the minimum and maximum cost from the declared sizes.
     pub fn estimate(&self) -> CostEstimate {
         estimate::estimate(self)

@@ -39,7 +39,8 @@ fn describe(value: &Json) -> (Json, Type) {
             (json!({"type": "string", "maxLength": length}), Type::String(4 * length))
         }
         Json::Array(items) => {
-            let (length, (schema, item)) = (10 * items.len() as u64, describe(&items[0]));
+            let length = 10 * items.len() as u64;
+            let (schema, item) = describe(&items[0]);
             let schema = json!({"type": "array", "maxItems": length, "items": schema});
             (schema, Type::List(Arc::new(item), length, ListKind::Atomic))
         }

@@ -144,7 +144,7 @@ impl<'a> RuleChecker<'a> {
                     let why = format!("messageExpression compilation failed: {error}");
                     self.faults.push(FieldError::invalid(path, written(rule), why));
                 }
-                Ok(program) if !matches!(program.output(), cel::Type::String(_)) => {
+                Ok(program) if !can_be_message(&program) => {
                     let why = "messageExpression must evaluate to a string";
                     self.faults.push(FieldError::invalid(path, written(rule), why));
                 }
@@ -257,6 +257,14 @@ impl<'a> RuleChecker<'a> {
             self.faults.push(FieldError::forbidden(path, why));
         }
         self.faults
+    }
+}
+
+fn can_be_message(program: &cel::Program) -> bool {
+    match program.output() {
+        cel::Type::String(_) => true,
+        cel::Type::Dyn => program.reverses_dynamic_value(),
+        _ => false,
     }
 }
 
@@ -383,6 +391,15 @@ mod tests {
             faults[2].starts_with("schema: Forbidden: x-kubernetes-validations estimated rule cost total"),
             "{faults:?}"
         );
+    }
+
+    #[test]
+    fn reversed_dynamic_value_is_still_a_message() {
+        for (message, errors) in [("self.reverse()", 0), ("self", 1), ("[self].reverse()", 1)] {
+            let rules = json!([{"rule": "true", "messageExpression": message}]);
+            let port = json!({"x-kubernetes-int-or-string": true, "x-kubernetes-validations": rules});
+            assert_eq!(found(json!({"port": port})).len(), errors, "{message}");
+        }
     }
 
     #[test]

@@ -20,6 +20,8 @@ pub struct OptionalVariables {
     pub authorizer: bool,
     /// `variables`, with the types of those declared so far.
     pub variables: Option<Vec<(String, Type)>>,
+    /// Whether [`Program::reverses_dynamic_value`] holds for one of the `variables`.
+    pub reverses_dynamic_value: bool,
     /// Enables the message types of mutations.
     pub patches: bool,
     /// The type of `object` and `oldObject`, and of `params`, when they are to be checked.
@@ -97,7 +99,8 @@ pub(crate) fn compile(source: &str, uses: &OptionalVariables, wanted: &[&str]) -
         .map_err(|error| format!("compilation failed: {error}"))?;
     let output = program.output();
     let found = output.to_string();
-    if wanted.is_empty() || wanted.contains(&found.as_str()) {
+    let may_be_string = *output == Type::Dyn && (uses.reverses_dynamic_value || program.reverses_dynamic_value());
+    if wanted.is_empty() || wanted.contains(&found.as_str()) || (may_be_string && wanted.contains(&"string")) {
         return Ok(program);
     }
     Err(match wanted {
@@ -110,6 +113,7 @@ pub(crate) fn compile(source: &str, uses: &OptionalVariables, wanted: &[&str]) -
 pub fn declare(uses: &mut OptionalVariables, name: &str, expression: &CompiledExpression) {
     if let Some(variables) = &mut uses.variables {
         variables.push((name.to_owned(), expression.output()));
+        uses.reverses_dynamic_value |= expression.program.as_ref().is_ok_and(Program::reverses_dynamic_value);
     }
 }
 
@@ -218,4 +222,25 @@ fn namespace_type() -> Type {
         "kubernetes.Namespace",
         &[("metadata", metadata), ("spec", spec), ("status", status)],
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reversed_dynamic_value_is_still_accepted_as_a_string() {
+        let mut uses = OptionalVariables {
+            variables: Some(Vec::new()),
+            ..OptionalVariables::default()
+        };
+        assert!(compile("object.a.reverse()", &uses, &["string"]).is_ok());
+        assert!(compile("object.a.reverse()", &uses, &["bool"]).is_err());
+        assert!(compile("object.a", &uses, &["string"]).is_err());
+
+        let variable = CompiledExpression::new("object.a.reverse()", &uses, &[]);
+        declare(&mut uses, "reversed", &variable);
+        assert!(compile("variables.reversed", &uses, &["string"]).is_ok());
+        assert!(compile("variables.reversed.all(x, x > 0)", &uses, &["bool"]).is_ok());
+    }
 }
