@@ -1,7 +1,6 @@
 //! This build's API server beside another build. They take turns every fraction of a second, so that both meet the same
 //! noise, and a difference of a few percent shows.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -38,8 +37,10 @@ const WORK: [Work; 5] = [
 pub async fn run() -> Result<()> {
     let other = std::env::var_os("KEELSON_BENCH_BASELINE")
         .context("KEELSON_BENCH_BASELINE must name another kube-apiserver")?;
+    let other = std::fs::canonicalize(&other)
+        .with_context(|| format!("KEELSON_BENCH_BASELINE: cannot find {}", other.display()))?;
     let mut servers = Vec::new();
-    for program in [Implementation::Keelson.program("kube-apiserver"), PathBuf::from(other)] {
+    for program in [Implementation::Keelson.program("kube-apiserver"), other] {
         servers.push(ServerFixture::start_program(Implementation::Keelson, &program).await?);
     }
     let mut values = Vec::new();

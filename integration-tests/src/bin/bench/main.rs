@@ -36,6 +36,7 @@ mod requests;
 mod restart;
 mod scale;
 mod scheduling;
+mod selection;
 mod server;
 mod service_client;
 mod volume_backup;
@@ -49,6 +50,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use http::Method;
+use tokio::runtime::Runtime;
 
 use connection::ApiConnection;
 use load::BenchRequest;
@@ -61,98 +63,62 @@ const FILL_TIME_LIMIT: Duration = Duration::from_secs(300);
 /// The number of pods in the large benchmarks.
 const POD_COUNT: usize = 10_000;
 
-/// Benchmarks that run only when they are named.
-const ON_REQUEST: [&str; 4] = ["apiserver", "baseline", "load", "load-upstream"];
-
 fn main() -> ExitCode {
-    let chosen: Vec<String> = std::env::args().skip(1).collect();
-    let wants = |name: &str| chosen.is_empty() || chosen.iter().any(|choice| choice == name);
-    let wants_as_root = |name: &str| {
-        let is_root = nix::unistd::geteuid().is_root();
-        if wants(name) && !is_root {
-            report::remark(&format!("{name}: not measured; it needs root"));
-        }
-        wants(name) && is_root
-    };
-    // This process holds the client end of thousands of connections.
-    daemon::files::raise_limit();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let outcome = runtime.context("cannot start the async runtime").and_then(|runtime| {
-        if let [isolated::INSIDE_ARGUMENT, figure] = chosen.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            return match figure {
-                "large-cluster" => runtime.block_on(scale::cluster()),
-                "apiserver" => runtime.block_on(comparison::keelson_only()),
-                "baseline" => runtime.block_on(baseline::run()),
-                "comparison" => runtime.block_on(comparison::run()),
-                "three-members" => runtime.block_on(members::run()),
-                "restart" => runtime.block_on(restart::run()),
-                "load" => runtime.block_on(load_test::run(Implementation::Keelson)),
-                "load-upstream" => runtime.block_on(load_test::run(Implementation::Upstream)),
-                _ => gateway::measure(&runtime, figure),
-            };
-        }
-        report::heading();
-        for name in ["comparison", "three-members", "restart"]
-            .into_iter()
-            .filter(|name| wants(name))
-        {
-            isolated::measure(name)?;
-        }
-        for name in chosen.iter().filter(|name| ON_REQUEST.contains(&name.as_str())) {
-            isolated::measure(name)?;
-        }
-        if wants("nodes") {
-            runtime.block_on(nodes())?;
-        }
-        if wants("extensions") {
-            runtime.block_on(extensions())?;
-        }
-        if wants("scheduling") {
-            runtime.block_on(scheduling())?;
-        }
-        if wants("large-cluster") {
-            isolated::measure("large-cluster")?;
-        }
-        if wants("large-store") {
-            runtime.block_on(scale::store())?;
-        }
-        if wants("daemons") {
-            daemons::measure(&runtime)?;
-        }
-        if wants_as_root("pods") {
-            runtime.block_on(pod_startup::run())?;
-        }
-        if wants_as_root("node-cost") {
-            runtime.block_on(node_cost::run())?;
-        }
-        if wants_as_root("dns") {
-            runtime.block_on(dns::run())?;
-        }
-        if wants_as_root("endpoint-change") {
-            runtime.block_on(endpoint_change::run())?;
-        }
-        // Only on request, because upstream takes six minutes for each failure.
-        if chosen.iter().any(|name| name == "failover") {
-            failover::measure()?;
-        }
-        // Only on request, because it needs twice the volume's size in disk space.
-        if chosen.iter().any(|name| name == "volume-move") {
-            volume_move::measure()?;
-        }
-        if chosen.iter().any(|name| name == "volume-backup") {
-            volume_backup::measure()?;
-        }
-        for figure in gateway::BENCHMARKS.into_iter().filter(|figure| wants(figure)) {
-            isolated::measure(figure)?;
-        }
-        Ok(())
-    });
-    match outcome {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match run(&Vec::from_iter(arguments.iter().map(String::as_str))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bench: {error:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+fn run(arguments: &[&str]) -> Result<()> {
+    // This process holds the client end of thousands of connections.
+    daemon::files::raise_limit();
+    let runtime = Runtime::new().context("cannot start the async runtime")?;
+    if let [isolated::INSIDE_ARGUMENT, name] = arguments {
+        return measure_in_namespace(&runtime, name);
+    }
+    let names = selection::select(arguments)?;
+    report::heading();
+    names.into_iter().try_for_each(|name| measure(&runtime, name))
+}
+
+fn measure(runtime: &Runtime, name: &str) -> Result<()> {
+    match name {
+        "pods" | "node-cost" | "dns" | "endpoint-change" if !nix::unistd::geteuid().is_root() => {
+            report::remark(&format!("{name}: not measured; it needs root"));
+            Ok(())
+        }
+        "nodes" => runtime.block_on(nodes()),
+        "extensions" => runtime.block_on(extensions()),
+        "scheduling" => runtime.block_on(scheduling()),
+        "large-store" => runtime.block_on(scale::store()),
+        "daemons" => daemons::measure(runtime),
+        "pods" => runtime.block_on(pod_startup::run()),
+        "node-cost" => runtime.block_on(node_cost::run()),
+        "dns" => runtime.block_on(dns::run()),
+        "endpoint-change" => runtime.block_on(endpoint_change::run()),
+        "failover" => failover::measure(),
+        "volume-move" => volume_move::measure(),
+        "volume-backup" => volume_backup::measure(),
+        _ => isolated::measure(name),
+    }
+}
+
+fn measure_in_namespace(runtime: &Runtime, name: &str) -> Result<()> {
+    match name {
+        "large-cluster" => runtime.block_on(scale::cluster()),
+        "apiserver" => runtime.block_on(comparison::keelson_only()),
+        "baseline" => runtime.block_on(baseline::run()),
+        "comparison" => runtime.block_on(comparison::run()),
+        "three-members" => runtime.block_on(members::run()),
+        "restart" => runtime.block_on(restart::run()),
+        "load" => runtime.block_on(load_test::run(Implementation::Keelson)),
+        "load-upstream" => runtime.block_on(load_test::run(Implementation::Upstream)),
+        _ => gateway::measure(runtime, name),
     }
 }
 
