@@ -114,7 +114,8 @@ pub(crate) fn read(cgroups: &CgroupManager, path: &Path, detail: StatsDetail) ->
     let mut usage;
     match cgroups.version() {
         CgroupVersion::V1 => {
-            let (cpuacct, pids) = (controller("cpuacct"), controller("pids"));
+            let cpuacct = controller("cpuacct");
+            let pids = controller("pids");
             usage = read_v1(&memory, &cpuacct, &pids);
             if detail == StatsDetail::All {
                 add_details_v1(&mut usage, &memory, &cpuacct, &pids, controller);

@@ -11,7 +11,7 @@ use proto::node::node_client::NodeClient;
 use raft::ChannelFactory;
 use tonic::transport::{Channel, Endpoint};
 
-/// For one namespace on one node, so that a tenant cannot take all of a kubelet's connections.
+/// For one namespace on one node, so that no single namespace takes all of a kubelet's connections.
 const MAX_STREAMS: usize = 250;
 /// The output that this server receives ahead of a slow reader.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
