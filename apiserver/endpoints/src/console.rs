@@ -17,7 +17,6 @@ use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use tower::ServiceExt;
 use types::header_values;
 
 use crate::http::body::{self, Request, Response, full};
@@ -218,7 +217,7 @@ fn all() -> &'static [StaticFile] {
 /// Those of the inner layers.
 pub(crate) async fn serve(state: Arc<ServerState>, request: Request, next: Next) -> Result<Response, Error> {
     let Some(console) = state.console.clone() else {
-        return next.oneshot(request).await;
+        return next.run(request).await;
     };
     if request.method() == Method::GET && request.uri().path() == problems::PATH {
         let shared = state.clone();
@@ -234,7 +233,7 @@ pub(crate) async fn serve(state: Arc<ServerState>, request: Request, next: Next)
         .map(str::to_owned);
     let Some(rest) = rest else {
         let is_browser = is_browser(request.headers()) && !is_forwarded_from_loopback(request.headers());
-        let mut response = next.oneshot(request).await?;
+        let mut response = next.run(request).await?;
         if is_browser {
             isolate_document(response.headers_mut());
         }

@@ -119,7 +119,7 @@ impl HttpProxy {
         let started = Instant::now();
         // Do this first, so that header matches, `auth-url`, mirrors and the backend see the same value.
         headers::join_cookies(request.headers_mut());
-        let plan = self.plan.load_full();
+        let plan = self.plan.load();
         let is_grpc = headers::is_grpc(request.headers());
         let is_head = request.method() == Method::HEAD;
         let logged = self

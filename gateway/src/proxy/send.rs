@@ -89,7 +89,7 @@ impl HttpProxy {
             }
             let timeout = action.attempt_timeout.unwrap_or(self.settings.timeout);
             let timeout = time_left().map_or(timeout, |left| left.min(timeout));
-            let sending = service.pool.send(endpoint, is_http2, request);
+            let sending = std::pin::pin!(service.pool.send(endpoint, is_http2, request));
             let may_retry = is_safe && attempt + 1 < max_attempts;
             let abandoned = || Box::pin(abandon_on_node_failure(service, endpoint, may_retry, &prepared.body));
             let result = await_response(sending, abandoned, &prepared.body, timeout, deadline.is_some()).await;
@@ -224,13 +224,12 @@ async fn abandon_on_node_failure<T>(
 /// Waits for the response headers, or for `abandoned` if they are slow; `None` on timeout. The timeout is extended while
 /// the body is still uploading, unless `is_strict`.
 async fn await_response<T, F: Future<Output = T> + Unpin>(
-    sending: impl Future<Output = T>,
+    mut sending: impl Future<Output = T> + Unpin,
     abandoned: impl FnOnce() -> F,
     body: &RetryableBody,
     timeout: Duration,
     is_strict: bool,
 ) -> Option<T> {
-    let mut sending = std::pin::pin!(sending);
     if let Ok(response) = tokio::time::timeout(timeout.min(SLOW_RESPONSE), &mut sending).await {
         return Some(response);
     }

@@ -15,7 +15,6 @@ use http::{HeaderName, StatusCode, header};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use serde_json::Value;
-use tower::ServiceExt;
 use types::header_values::get_lossy;
 
 use super::ServerState;
@@ -27,14 +26,12 @@ use super::router::{info, is_grpc};
 /// Makes the request's record the current one and completes it.
 pub(crate) async fn record(state: Arc<ServerState>, request: Request, next: Next) -> Result<Response, Error> {
     let Some(auditor) = &state.auditor else {
-        return next.oneshot(request).await;
+        return next.run(request).await;
     };
     let (grpc, info) = (is_grpc(&request), info(&request));
     let attributes = (!grpc).then(|| info.attributes.clone());
     let record = AuditRecord::new(auditor, start(&request), attributes);
-    let outcome = record
-        .scope(AssertUnwindSafe(next.oneshot(request)).catch_unwind())
-        .await;
+    let outcome = record.scope(AssertUnwindSafe(next.run(request)).catch_unwind()).await;
     match outcome {
         Ok(Ok(response)) if grpc || info.is_long_running() => Ok(record_streaming(record, response)),
         Ok(Ok(response)) => Ok(record_response(&record, response).await),

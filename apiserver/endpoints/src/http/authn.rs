@@ -8,7 +8,6 @@ use access::authn::impersonate::impersonate;
 use access::authn::websocket;
 use api::Error;
 use daemon::http::TlsPeer;
-use tower::ServiceExt;
 use types::access::{Credentials, UserInfo};
 
 use super::ServerState;
@@ -25,7 +24,7 @@ pub(crate) async fn authenticate(state: Arc<ServerState>, mut request: Request, 
     if let Some(console::page::PageUser(user)) = request.extensions_mut().remove() {
         audit::received(&user);
         request.extensions_mut().insert(user);
-        return next.oneshot(request).await;
+        return next.run(request).await;
     }
     let peer = request.extensions().get::<TlsPeer>();
     let certificates: &[_] = peer.map_or(&[], |peer| &peer.certificates);
@@ -63,7 +62,7 @@ pub(crate) async fn authenticate(state: Arc<ServerState>, mut request: Request, 
     audit::received(&user);
     websocket::strip_token(request.headers_mut());
     request.extensions_mut().insert(Arc::new(user));
-    next.oneshot(request).await.map_err(explain)
+    next.run(request).await.map_err(explain)
 }
 
 /// Replaces the user with the impersonated one; 403 if not allowed.
@@ -80,7 +79,7 @@ pub(crate) async fn impersonation(
         audit::impersonated(&other.user, other.constraint.as_deref());
         request.extensions_mut().insert(Arc::new(other.user));
     }
-    next.oneshot(request).await
+    next.run(request).await
 }
 
 /// The kinds of credentials that a request presented.

@@ -7,7 +7,6 @@ use std::time::Instant;
 use access::authz::APISERVERS;
 use api::{Error, GroupResource};
 use daemon::http::TlsPeer;
-use tower::ServiceExt;
 
 use super::ServerState;
 use super::body::{Request, Response};
@@ -39,7 +38,7 @@ pub(crate) async fn authorize(state: Arc<ServerState>, mut request: Request, nex
         return Err(Error::service_unavailable(daemon::health::STARTING_MESSAGE).with_retry_after(1));
     }
     if is_grpc(&request) {
-        return next.oneshot(request).await;
+        return next.run(request).await;
     }
     let (info, user) = (info(&request), user(&request));
     let start = Instant::now();
@@ -59,5 +58,5 @@ pub(crate) async fn authorize(state: Arc<ServerState>, mut request: Request, nex
     if let Some(peer) = peer {
         request.extensions_mut().insert(peer);
     }
-    next.oneshot(request).await
+    next.run(request).await
 }

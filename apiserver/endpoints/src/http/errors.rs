@@ -6,7 +6,6 @@ use api::Error;
 use http::{StatusCode, header};
 use registry::admission::collecting_warnings;
 use registry::kinds;
-use tower::ServiceExt;
 use types::header_values;
 
 use super::body::{Request, Response, failure_as};
@@ -48,8 +47,8 @@ pub(crate) async fn to_status(_: Arc<ServerState>, mut request: Request, next: N
         .unwrap_or(ResponseFormat::JSON);
     let (outcome, warnings) = match grpc {
         // gRPC carries warnings in the reply message.
-        true => (next.oneshot(request).await, Vec::new()),
-        false => collecting_warnings(next.oneshot(request)).await,
+        true => (next.run(request).await, Vec::new()),
+        false => collecting_warnings(next.run(request)).await,
     };
     let mut response = match outcome {
         Ok(response) => with_warnings(response, &warnings),

@@ -8,7 +8,6 @@ use futures_util::StreamExt;
 use http::{HeaderName, HeaderValue, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
-use tower::ServiceExt;
 use types::access::RequestAttributes;
 
 use super::ServerState;
@@ -28,15 +27,15 @@ const LEVEL_UID: HeaderName = HeaderName::from_static("x-kubernetes-pf-priorityl
 /// Responds with 429 if the request is rejected.
 pub(crate) async fn queue(state: Arc<ServerState>, request: Request, next: Next) -> Result<Response, Error> {
     if request.uri().path().starts_with(RAFT) {
-        return next.oneshot(request).await;
+        return next.run(request).await;
     }
     if is_grpc(&request) {
-        return call::scope(state.flow.clone(), next.oneshot(request)).await;
+        return call::scope(state.flow.clone(), next.run(request)).await;
     }
     let (info, user) = (info(&request), user(&request));
     let watch = info.attributes.verb == "watch";
     if info.is_long_running() && !watch {
-        return next.oneshot(request).await;
+        return next.run(request).await;
     }
     let count = count(&state, &info.attributes);
     let width = |nominal| flowcontrol::width(&info, count, nominal);
@@ -48,7 +47,7 @@ pub(crate) async fn queue(state: Arc<ServerState>, request: Request, next: Next)
         }
     };
     record_uids(&request, &permit.uids);
-    let mut response = next.oneshot(request).await?;
+    let mut response = next.run(request).await?;
     response.extensions_mut().insert(QueueWait(permit.waited));
     // A watch releases its seat once established; other responses hold it until fully sent or timed out.
     if watch || response.body().size_hint().exact().is_some() {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use api::Error;
 use futures_util::FutureExt;
 use http::{HeaderName, HeaderValue, header};
-use tower::ServiceExt;
 use tracing::Instrument;
 use types::header_values;
 
@@ -38,7 +37,7 @@ impl AuditId {
 /// Converts a panic in an inner layer into an error and a log line.
 pub(crate) async fn catch_panics(_: Arc<ServerState>, request: Request, next: Next) -> Result<Response, Error> {
     let path = request.uri().path().to_owned();
-    AssertUnwindSafe(next.oneshot(request))
+    AssertUnwindSafe(next.run(request))
         .catch_unwind()
         .await
         .unwrap_or_else(|panic| {
@@ -64,7 +63,7 @@ pub(crate) async fn identify(_: Arc<ServerState>, mut request: Request, next: Ne
     request.extensions_mut().insert(info);
     request.extensions_mut().insert(AuditId(id.clone()));
     let grpc = is_grpc(&request);
-    let mut response = next.oneshot(request).instrument(span).await?;
+    let mut response = next.run(request).instrument(span).await?;
     let headers = response.headers_mut();
     if let Ok(id) = header_values::value(&id) {
         headers.insert(AUDIT_ID, id);

@@ -24,6 +24,11 @@ impl Next {
     {
         Self(Arc::new(move |request| Box::pin(function(request))))
     }
+
+    /// Unlike `ServiceExt::oneshot`, it puts no second copy of the request into the caller's future.
+    pub(crate) fn run(&self, request: Request) -> HandlerFuture {
+        (self.0)(request)
+    }
 }
 
 #[derive(Clone)]

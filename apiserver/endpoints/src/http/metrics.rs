@@ -17,7 +17,6 @@ use prometheus::core::Collector;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
-use tower::ServiceExt;
 
 use super::ServerState;
 use super::body::{Body, BodyError, Request, Response};
@@ -363,7 +362,7 @@ pub(crate) async fn measure(state: Arc<ServerState>, request: Request, next: Nex
         "mutating"
     };
     let inflight = (!long).then(|| GaugeGuard::new(state.metrics.inflight.with_label_values(&[kind])));
-    let outcome = next.oneshot(request).await;
+    let outcome = next.run(request).await;
     drop(inflight);
     let code = match &outcome {
         Ok(response) => response.status().as_u16(),

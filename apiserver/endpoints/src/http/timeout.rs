@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use api::Error;
 use http::Method;
-use tower::ServiceExt;
 use types::deadline;
 
 use super::ServerState;
@@ -22,7 +21,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(34);
 pub(crate) async fn limit(_: Arc<ServerState>, request: Request, next: Next) -> Result<Response, Error> {
     let info = info(&request);
     if info.is_long_running() {
-        return next.oneshot(request).await;
+        return next.run(request).await;
     }
     let writes = info.attributes.is_resource && !matches!(*request.method(), Method::GET | Method::HEAD);
     let (max_timeout, why) = match writes {
@@ -33,7 +32,7 @@ pub(crate) async fn limit(_: Arc<ServerState>, request: Request, next: Next) -> 
         false => (REQUEST_TIMEOUT, "request did not complete within the allotted timeout"),
     };
     let limit = requested_timeout(info.query.get("timeout"))?.min(max_timeout);
-    let outcome = deadline::within(limit, next.oneshot(request)).await;
+    let outcome = deadline::within(limit, next.run(request)).await;
     outcome.unwrap_or_else(|| Err(Error::timeout(why, 0)))
 }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use api::Error;
-use tower::ServiceExt;
 use traces::{Span, SpanContext, SpanKind};
 use types::access::UserInfo;
 
@@ -27,12 +26,12 @@ pub(crate) async fn record(_: Arc<ServerState>, request: Request, next: Next) ->
         request_attributes => format!("{} {}", request.method(), request_attributes.path),
     };
     let Some(mut span) = Span::start(SpanKind::Server, parent, name) else {
-        return next.oneshot(request).await;
+        return next.run(request).await;
     };
     span.set_text("http.request.method", request.method().as_str());
     span.set_text("url.path", request.uri().path());
     span.set_text("user.name", user.map_or("", |user| &user.name));
-    let outcome = next.oneshot(request).await;
+    let outcome = next.run(request).await;
     let code = outcome
         .as_ref()
         .map_or_else(|error| error.code, |response| response.status().as_u16());
