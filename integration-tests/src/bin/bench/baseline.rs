@@ -7,19 +7,33 @@ use anyhow::{Context, Result};
 use http::Method;
 use serde_json::json;
 
-use crate::load::{BenchRequest, JSON, LoadPlan, PROTOBUF, STRATEGIC, drive};
+use crate::load::{APPLY, BenchRequest, JSON, LoadPlan, PROTOBUF, STRATEGIC, drive};
 use crate::report::{self, BenchmarkResult, Measurement};
 use crate::server::{Implementation, ServerFixture};
 use crate::{process, requests};
 
 const PODS: &str = "/api/v1/namespaces/bench/pods";
+const MAPS: &str = "/api/v1/namespaces/bench/configmaps";
 const TURNS: usize = 30;
 const PODS_PER_TURN: usize = 400;
+const MAPS_PER_TURN: usize = 1_000;
 
 /// A name, the requests per turn, and the request with a given number.
 type Work = (&'static str, usize, fn(usize) -> BenchRequest);
 
-const WORK: [Work; 5] = [
+const WORK: [Work; 8] = [
+    ("create a ConfigMap", MAPS_PER_TURN, |number| {
+        BenchRequest::json(Method::POST, MAPS, requests::config_map(&format!("o-{number}")))
+    }),
+    ("apply a ConfigMap", MAPS_PER_TURN, |number| {
+        let name = format!("o-{number}");
+        let map =
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"applied": "true"}});
+        BenchRequest::patch(APPLY, &format!("{MAPS}/{name}?fieldManager=applier"), &map)
+    }),
+    ("get a ConfigMap", 4 * MAPS_PER_TURN, |number| {
+        BenchRequest::get(&format!("{MAPS}/o-{}", number % MAPS_PER_TURN), JSON)
+    }),
     ("create a pod", PODS_PER_TURN, |number| {
         BenchRequest::json(Method::POST, PODS, requests::pod(&format!("o-{number}"), false))
     }),
