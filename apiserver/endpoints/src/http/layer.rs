@@ -1,11 +1,10 @@
 //! A middleware layer: an async function of the server state, the request and the rest of the stack.
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use api::Error;
 use futures_util::future::BoxFuture;
-use tower::{Layer, Service};
+use tower::Layer;
 
 use super::ServerState;
 use super::body::{Request, Response};
@@ -25,7 +24,8 @@ impl Next {
         Self(Arc::new(move |request| Box::pin(function(request))))
     }
 
-    /// Unlike `ServiceExt::oneshot`, it puts no second copy of the request into the caller's future.
+    /// Not a `Service`, whose `oneshot` would put a second copy of the request into the caller's future. There is no
+    /// readiness to poll: load is shed by rejecting requests.
     pub(crate) fn run(&self, request: Request) -> HandlerFuture {
         (self.0)(request)
     }
@@ -57,20 +57,5 @@ where
     fn layer(&self, inner: Next) -> Next {
         let Self { state, function } = self.clone();
         Next::new(move |request| function(state.clone(), request, inner.clone()))
-    }
-}
-
-impl Service<Request> for Next {
-    type Response = Response;
-    type Error = Error;
-    type Future = HandlerFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        // Always ready: load is shed by rejecting requests, not by backpressure.
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request) -> HandlerFuture {
-        (self.0)(request)
     }
 }

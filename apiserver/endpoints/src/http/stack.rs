@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use http::{Method, StatusCode, Version, header};
 use hyper::body::Incoming;
-use tower::{ServiceBuilder, ServiceExt};
+use tower::ServiceBuilder;
 
 use super::body::{Request, RequestBody, Response, failure, full};
 use super::layer::{Next, layer};
@@ -64,7 +64,7 @@ pub async fn serve(stack: Next, request: http::Request<Incoming>) -> Result<Resp
     let (parts, body) = request.into_parts();
     let (body, rest) = RequestBody::new(body, wanted);
     let request = Request::from_parts(parts, body);
-    let response = stack.oneshot(request).await.unwrap_or_else(|error| failure(&error));
+    let response = stack.run(request).await.unwrap_or_else(|error| failure(&error));
     rest.discard().await;
     Ok(if bare { response.map(|_| full("")) } else { response })
 }
