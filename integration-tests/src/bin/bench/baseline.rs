@@ -8,12 +8,11 @@ use http::Method;
 use serde_json::json;
 
 use crate::load::{APPLY, BenchRequest, JSON, LoadPlan, PROTOBUF, STRATEGIC, drive};
+use crate::operations::{MAPS, PODS};
 use crate::report::{self, BenchmarkResult, Measurement};
 use crate::server::{Implementation, ServerFixture};
 use crate::{process, requests};
 
-const PODS: &str = "/api/v1/namespaces/bench/pods";
-const MAPS: &str = "/api/v1/namespaces/bench/configmaps";
 const TURNS: usize = 30;
 const PODS_PER_TURN: usize = 400;
 const MAPS_PER_TURN: usize = 1_000;

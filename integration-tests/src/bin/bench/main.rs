@@ -54,6 +54,7 @@ use tokio::runtime::Runtime;
 
 use connection::ApiConnection;
 use load::BenchRequest;
+use selection::Needs;
 use server::{Implementation, ServerFixture};
 
 /// The time limit for one benchmark.
@@ -79,47 +80,21 @@ fn run(arguments: &[&str]) -> Result<()> {
     daemon::files::raise_limit();
     let runtime = Runtime::new().context("cannot start the async runtime")?;
     if let [isolated::INSIDE_ARGUMENT, name] = arguments {
-        return measure_in_namespace(&runtime, name);
+        let (_, _, measure) = selection::find(name)?;
+        return measure(&runtime);
     }
-    let names = selection::select(arguments)?;
+    let benchmarks = selection::select(arguments)?;
     report::heading();
-    names.into_iter().try_for_each(|name| measure(&runtime, name))
-}
-
-fn measure(runtime: &Runtime, name: &str) -> Result<()> {
-    match name {
-        "pods" | "node-cost" | "dns" | "endpoint-change" if !nix::unistd::geteuid().is_root() => {
-            report::remark(&format!("{name}: not measured; it needs root"));
-            Ok(())
+    for (name, needs, measure) in benchmarks {
+        match needs {
+            Needs::Root if !nix::unistd::geteuid().is_root() => {
+                report::remark(&format!("{name}: not measured; it needs root"));
+            }
+            Needs::Root | Needs::Nothing => measure(&runtime)?,
+            Needs::Namespace => isolated::measure(name)?,
         }
-        "nodes" => runtime.block_on(nodes()),
-        "extensions" => runtime.block_on(extensions()),
-        "scheduling" => runtime.block_on(scheduling()),
-        "large-store" => runtime.block_on(scale::store()),
-        "daemons" => daemons::measure(runtime),
-        "pods" => runtime.block_on(pod_startup::run()),
-        "node-cost" => runtime.block_on(node_cost::run()),
-        "dns" => runtime.block_on(dns::run()),
-        "endpoint-change" => runtime.block_on(endpoint_change::run()),
-        "failover" => failover::measure(),
-        "volume-move" => volume_move::measure(),
-        "volume-backup" => volume_backup::measure(),
-        _ => isolated::measure(name),
     }
-}
-
-fn measure_in_namespace(runtime: &Runtime, name: &str) -> Result<()> {
-    match name {
-        "large-cluster" => runtime.block_on(scale::cluster()),
-        "apiserver" => runtime.block_on(comparison::keelson_only()),
-        "baseline" => runtime.block_on(baseline::run()),
-        "comparison" => runtime.block_on(comparison::run()),
-        "three-members" => runtime.block_on(members::run()),
-        "restart" => runtime.block_on(restart::run()),
-        "load" => runtime.block_on(load_test::run(Implementation::Keelson)),
-        "load-upstream" => runtime.block_on(load_test::run(Implementation::Upstream)),
-        _ => gateway::measure(runtime, name),
-    }
+    Ok(())
 }
 
 /// The cost of thousands of idle nodes, on a separate server.

@@ -13,8 +13,8 @@ use crate::server::{Implementation, ServerFixture};
 use crate::workloads::{self, Controllers};
 use crate::{POD_COUNT, extensions, millis, process, requests, scale, scheduling, watchers};
 
-const MAPS: &str = "/api/v1/namespaces/bench/configmaps";
-const PODS: &str = "/api/v1/namespaces/bench/pods";
+pub const MAPS: &str = "/api/v1/namespaces/bench/configmaps";
+pub const PODS: &str = "/api/v1/namespaces/bench/pods";
 const WIDGETS: &str = "/apis/bench.keelson.dev/v1/namespaces/bench/widgets";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/bench/leases";
 /// Objects of each kind that are changed.

@@ -23,7 +23,6 @@ use crate::server::ApiServerProcess;
 use proxies::{ProxyProcess, find};
 use traffic::{ClientProtocol, DOWNLOAD_BYTES, HOST, Http1Client, PAGE_BYTES, TrafficPlan, send_requests};
 
-pub const BENCHMARKS: [&str; 4] = ["gateway", "gateway-transfers", "gateway-idle", "gateway-routes"];
 const BACKEND_ADDRESS: &str = "192.0.2.1:8000";
 /// The HTTP and HTTPS ports of keelson-gateway, nginx and Traefik.
 const PORTS: [(u16, u16); 3] = [(8080, 8443), (8081, 8444), (8082, 8445)];
