@@ -4,6 +4,7 @@
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use client::{Client, Config};
@@ -27,6 +28,8 @@ pub(super) const UNENCRYPTED_WARNING: &str =
     "the backup contains the cluster's private keys and is not encrypted; store it securely, or use --passphrase-file";
 /// The temporary file. The name is fixed, so that interrupted backups do not accumulate.
 const PARTIAL_FILE: &str = ".keelson-backup.part";
+/// How long to wait for another backup to the same directory.
+const LOCK_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Destination and contents of a backup.
 #[derive(clap::Args, Clone, Default, PartialEq)]
@@ -84,17 +87,18 @@ pub(super) fn take_backup(job: BackupJob) -> Result<String> {
         load_local_control_plane()?;
     }
     let identity = cluster_identity(job.kubeconfig.as_deref().unwrap_or(ADMIN_KUBECONFIG.as_ref()))?;
-    let name = retention::file_name(OffsetDateTime::now_utc(), &identity, has_keys, passphrase.is_some());
-    let path = match &job.output {
-        Some(path) => std::path::absolute(path)?,
-        None => job.folder.join(&name),
+    let output_file = job.output.map(std::path::absolute).transpose()?;
+    let folder = if let Some(file) = &output_file {
+        file.parent().context("--output must name a file")?
+    } else {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&job.folder);
+        created.with_context(|| format!("cannot create {}", job.folder.display()))?;
+        &job.folder
     };
-    let folder = path.parent().context("--output must name a file")?;
-    if job.output.is_none() {
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        created.with_context(|| format!("cannot create {}", folder.display()))?;
-    }
-    let _only_one = lock(folder)?;
+    let _only_one = lock(folder, LOCK_TIMEOUT, output::line)?;
+    // After the wait, so that names sort in the order of their snapshots.
+    let name = retention::file_name(OffsetDateTime::now_utc(), &identity, has_keys, passphrase.is_some());
+    let path = output_file.clone().unwrap_or_else(|| folder.join(&name));
     let unfinished = folder.join(PARTIAL_FILE);
     let written = write(&unfinished, passphrase.as_ref(), job.kubeconfig.as_deref())
         .and_then(|written| verify_backup(&unfinished, passphrase.as_ref(), &written))
@@ -147,14 +151,25 @@ fn cluster_identity(kubeconfig: &Path) -> Result<String> {
     }
 }
 
-/// Locks the directory. Fails if another backup is being written to it.
-fn lock(folder: &Path) -> Result<File> {
+/// Locks the directory. It waits for another backup, so that a manual one and the daily one do not fail each other.
+fn lock(folder: &Path, timeout: Duration, report: impl FnOnce(String)) -> Result<File> {
     let opened = File::open(folder).with_context(|| format!("cannot open {}", folder.display()))?;
-    match opened.try_lock() {
-        Err(TryLockError::WouldBlock) => anyhow::bail!("another backup is being written to {}", folder.display()),
-        // Some network file systems cannot lock directories.
-        Ok(()) | Err(TryLockError::Error(_)) => Ok(opened),
+    // Other errors are ignored, because some network file systems cannot lock directories.
+    let is_busy = || matches!(opened.try_lock(), Err(TryLockError::WouldBlock));
+    if !is_busy() {
+        return Ok(opened);
     }
+    report(format!("waiting for another backup to {}", folder.display()));
+    let deadline = Instant::now() + timeout;
+    while is_busy() {
+        ensure!(
+            Instant::now() < deadline,
+            "another backup is being written to {}; if it is stuck, find its process with `lslocks` and stop it",
+            folder.display()
+        );
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    Ok(opened)
 }
 
 /// Writes the backup and returns a summary of the server's snapshot.
@@ -259,4 +274,19 @@ fn remove_old(folder: &Path, taken: &str, keep: usize) -> Result<()> {
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn second_backup_waits_for_the_first_until_its_timeout() {
+        let directory = tempfile::tempdir().unwrap();
+        let folder = directory.path();
+        let first = lock(folder, Duration::ZERO, |message| panic!("{message}")).unwrap();
+        let _second = lock(folder, LOCK_TIMEOUT, |_| drop(first)).unwrap();
+        let error = lock(folder, Duration::ZERO, drop).unwrap_err().to_string();
+        assert!(error.starts_with("another backup is being written to /"), "{error}");
+    }
 }
