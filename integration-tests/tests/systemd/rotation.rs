@@ -56,6 +56,13 @@ pub fn rotate_cas(first: &Machine, others: &[&Machine]) {
     ]);
     let token = token(first);
 
+    eprintln!("--- a daemon that is restarting delays the rotation");
+    first.sh("set -o pipefail; systemctl stop kubelet
+        /keelson/keelson pki rotate-ca --keep-old | while read -r line; do
+            [[ $line != 'waiting for '*' to respond' ]] || systemctl start kubelet
+        done
+        systemctl is-active kubelet");
+
     eprintln!("--- both authorities are trusted");
     run_until(first, others, "pki rotate-ca --keep-old", "both CAs are now trusted");
     let both = published("default", "kube-root-ca.crt", r"ca\.crt");

@@ -206,12 +206,11 @@ fn update_next_node(
     let Some(machine) = late.first() else { return Ok(true) };
     let position = nodes.iter().position(|node| node.name == machine.name);
     let at = position.context("the node is no longer in the cluster")?;
-    ensure!(
-        machine.seen.answers,
-        "node {} is not responding; start it, or remove it with `keelson node remove {}`, then run this command again",
-        machine.name,
-        machine.name
-    );
+    if !machine.seen.answers {
+        wait_until_responding(change, &nodes[at])?;
+        // It may have returned with the current stage.
+        return Ok(true);
+    }
     if machine.control_plane {
         with_retries(|| block_on(nodes::check_servers(api, nodes))?)?;
     } else {
@@ -248,6 +247,20 @@ fn update_next_node(
     with_retries(follows)?;
     output::line(format_args!("  {} updated", machine.name));
     Ok(true)
+}
+
+/// A node's daemons may still be restarting after an interrupted run of this command.
+fn wait_until_responding(change: &CaRotation, node: &ClusterNode) -> Result<()> {
+    let name = &node.name;
+    output::line(format_args!("  waiting for {name} to respond"));
+    with_retries(|| {
+        let (api, _) = connect_to_cluster()?;
+        ensure!(
+            block_on(probe::probe_node(&api, change, node))?.seen.answers,
+            "node {name} is not responding; start it, or remove it with `keelson node remove {name}`, then run this command again"
+        );
+        Ok(())
+    })
 }
 
 /// Fails until the current CA bundle is published, and updates `cluster-info` with it.
