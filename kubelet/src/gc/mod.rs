@@ -21,7 +21,7 @@ use anyhow::Context as _;
 use api::core::v1::Pod;
 use daemon::failure_log::FailureLog;
 use failures::ErrorCollector;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{StreamExt as _, stream};
 pub use images::ImageGcPolicy;
 use images::{ImageGcDeps, ImageGcManager};
@@ -41,8 +41,11 @@ const IMAGE_GC_PERIOD: Duration = Duration::from_secs(300);
 const DEAD_CONTAINERS_TO_KEEP: usize = 1;
 /// A sandbox younger than this may belong to a pod that is still being added.
 const ORPHAN_GRACE_NANOS: u64 = 1_000_000_000;
+/// Upstream's minimum. The pod is gone from the API, so its replacement may already run and use its volumes.
+const ORPHAN_STOP_SECONDS: i64 = 2;
+/// An orphan's volumes, devices and cgroup are released by the round after the one that removed its sandbox.
+const DELAY_AFTER_ORPHANS: Duration = Duration::from_secs(2);
 const CONCURRENT_REMOVALS: usize = 8;
-/// Longer than an orphan's grace period.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The ID of a container, sandbox or pod, and the work that removes it.
@@ -120,12 +123,18 @@ impl GarbageCollector {
             "check that the container runtime is running",
         );
         loop {
-            match catch_panic(self.collect_pods()).await {
-                Ok(()) => failure_log.succeeded(),
-                Err(error) => failure_log.failed(&format!("{error:#}")),
-            }
+            let delay = match catch_panic(self.collect_pods()).await {
+                Ok(delay) => {
+                    failure_log.succeeded();
+                    delay
+                }
+                Err(error) => {
+                    failure_log.failed(&format!("{error:#}"));
+                    CONTAINER_GC_PERIOD
+                }
+            };
             tokio::select! {
-                () = tokio::time::sleep(CONTAINER_GC_PERIOD) => {}
+                () = tokio::time::sleep(delay) => {}
                 () = stop.cancelled() => return,
             }
         }
@@ -180,7 +189,8 @@ impl GarbageCollector {
         failures
     }
 
-    async fn collect_pods(&self) -> anyhow::Result<()> {
+    /// Returns the time until the next round.
+    async fn collect_pods(&self) -> anyhow::Result<Duration> {
         let Self { pods, targets, .. } = self;
         let (sandboxes, containers) = tokio::try_join!(
             targets.runtime.list_sandboxes(None),
@@ -224,6 +234,11 @@ impl GarbageCollector {
                 Ok(remove_orphan(&id, &inside, &targets).await?)
             }));
         }
+        let delay = if removals.is_empty() {
+            CONTAINER_GC_PERIOD
+        } else {
+            DELAY_AFTER_ORPHANS
+        };
         let in_use: BTreeSet<&String> = sandboxes
             .iter()
             .filter_map(|sandbox| sandbox.labels.get(labels::POD_UID))
@@ -262,17 +277,17 @@ impl GarbageCollector {
             }));
         }
         failures.record(self.remove_all(removals).await.into_result());
-        failures.into_result()
+        failures.into_result().map(|()| delay)
     }
 }
 
 /// Stops and removes an orphaned sandbox and its containers.
 async fn remove_orphan(sandbox: &str, containers: &[cri::Container], targets: &GcTargets) -> Result<(), CriError> {
-    for container in containers {
-        if ObservedContainerState::from_cri(container.state) == ObservedContainerState::Running {
-            targets.runtime.stop_container(&container.id, 30).await?;
-        }
-    }
+    let stops = containers
+        .iter()
+        .filter(|container| ObservedContainerState::from_cri(container.state) == ObservedContainerState::Running)
+        .map(|container| targets.runtime.stop_container(&container.id, ORPHAN_STOP_SECONDS));
+    try_join_all(stops).await?;
     targets.runtime.stop_sandbox(sandbox).await?;
     targets.runtime.remove_sandbox(sandbox).await
 }
