@@ -12,6 +12,8 @@ MAKE_VARIABLES = (
     *("CASES", "LIVES", "ROUNDS", "MINUTES", "PROFILE"),
 )
 SETTING_PREFIXES = ("KEELSON_", "SIMULATION_", "NEXTEST_", "PROPTEST_")
+# The part `lifecycle` needs this build anyway, and it leaves more of the machine to the suites.
+OPTIMIZED = "PROFILE=release"
 
 
 def all_suites(commit: str) -> dict[str, list[str]]:
@@ -23,9 +25,9 @@ def all_suites(commit: str) -> dict[str, list[str]]:
             f"full/{name}": ["test-full", f"PART={name}", *([seed] if part.new_seed else [])]
             for name, part in parts.FULL.items()
         },
-        **{f"conformance/{name}": ["conformance", f"PART={name}"] for name in specs.PARTS},
-        "conformance-gateway": ["conformance-gateway"],
-        **{f"ecosystem/{name}": ["test-ecosystem", f"ONLY={name}"] for name in discover()},
+        **{f"conformance/{name}": ["conformance", f"PART={name}", seed, OPTIMIZED] for name in specs.PARTS},
+        "conformance-gateway": ["conformance-gateway", OPTIMIZED],
+        **{f"ecosystem/{name}": ["test-ecosystem", f"ONLY={name}", OPTIMIZED] for name in discover()},
     }
 
 
