@@ -23,7 +23,7 @@ ISOLATE = (
 )
 
 
-def run(suite: Callable[[Path], bool], needed: Mapping[str, tools.Tool]) -> int:
+def run(suite: Callable[[Path], bool], needed: Mapping[str, tools.Tool], packages: str = "test") -> int:
     """Installs the tools, then starts this program again in new namespaces, where `suite` gets a scratch directory."""
     if INSIDE in os.environ:
         # Short, because the paths of the nodes' Unix sockets begin with it.
@@ -35,7 +35,7 @@ def run(suite: Callable[[Path], bool], needed: Mapping[str, tools.Tool]) -> int:
             subprocess.run(["rm", "-rf", "--one-file-system", scratch], check=False)
     if os.geteuid() != 0:
         raise ValueError("the suite needs root")
-    subprocess.run([ROOT / "deploy/install-packages", "test"], check=True)
+    subprocess.run([ROOT / "deploy/install-packages", packages], check=True)
     for name, tool in needed.items():
         tools.install(name, tool)
     environment = {**os.environ, INSIDE: "1", "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}

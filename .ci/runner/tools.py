@@ -40,7 +40,10 @@ E2E_IMAGE_COMMANDS = (
     "resource-consumer/consume-cpu",
     "sample-device-plugin",
 )
-E2E_IMAGE_PACKAGES = "bind9-dnsutils,busybox,conntrack,curl,iperf,iproute2,netcat-openbsd,nftables,nginx-light,stress"
+E2E_IMAGE_PACKAGES = (
+    "bind9-dnsutils,busybox,conntrack,curl,e2fsprogs,iperf,iproute2,netcat-openbsd,nfs-kernel-server,nftables,"
+    "nginx-light,stress"
+)
 HOST_PACKAGES = "systemd,systemd-sysv,dbus,iproute2,nftables,containerd,runc,containernetworking-plugins"
 
 
@@ -173,6 +176,12 @@ TOOLS: dict[str, Tool] = {
         sources="integration-tests/kubeadm/go.*",
         needs_go=True,
     ),
+    "crictl": Tool(
+        'CGO_ENABLED=0 go build -C "$REPOSITORY/integration-tests/crictl" -trimpath -o "$PWD/crictl" '
+        f'-gcflags="{GO_COMPILER_FLAGS}" sigs.k8s.io/cri-tools/cmd/crictl',
+        sources="integration-tests/crictl/go.*",
+        needs_go=True,
+    ),
     # Without containerd, which the tests install from the air-gap bundle.
     "debian-13-host": root_file_system("systemd,systemd-sysv,dbus,iproute2,curl,gpgv,crun,rpm,dnf", "trixie"),
     "debian-arm64-vm": emulated_worker("arm64"),
@@ -194,8 +203,10 @@ TOOLS: dict[str, Tool] = {
         *(f"k8s.io/kubernetes/test/images/{name}" for name in E2E_IMAGE_COMMANDS),
         then='go test "${flags[@]}" -c -vet=off -o "$PWD/bin/e2e.test" k8s.io/kubernetes/test/e2e',
     ),
+    "e2e-host": root_file_system(f"{HOST_PACKAGES},openssh-server,procps,sudo"),
     # Debian 13 has the version of busybox that the suite names.
     "e2e-root": root_file_system(E2E_IMAGE_PACKAGES, "trixie"),
+    "e2e-vm": emulated_worker("e2e ../e2e-root/root"),
     "gateway-applications": python(
         "django==5.2.7 gunicorn==23.0.0 grpcio==1.85.1 oidc-provider-mock==0.3.4 python-socketio==5.18.1 "
         "authlib==1.6.5 boto3==1.40.50 dnspython==2.7.0 requests==2.34.2 websocket-client==1.9.2"

@@ -27,6 +27,20 @@ class ConformanceTest(unittest.TestCase):
             )
             self.assertEqual([name for name, found in vars(counts).items() if found], expected, spec)
 
+    def test_kernel_sample_covers_each_pattern_and_follows_the_seed(self):
+        names = {f"{kind} {number}" for kind in ("nfs", "iscsi", "nfs online", "plain") for number in range(20)}
+        exclusions = [
+            Exclusion("nfs", "kernel", "why"),
+            Exclusion("iscsi", "kernel", "why"),
+            Exclusion("plain", "kernel", "why", True),
+            Exclusion("online", "outside", "why"),
+        ]
+        samples = [specs.kernel_sample(names, exclusions, 2, seed) for seed in (1, 1, 2, 3, 4)]
+        for sample in samples:
+            self.assertEqual(sorted(name.rpartition(" ")[0] for name in sample), ["iscsi", "iscsi", "nfs", "nfs"])
+        self.assertEqual(samples[0], samples[1])
+        self.assertNotEqual(samples[0], samples[2])
+
     def test_exclusions_have_a_cause_and_a_reason(self):
         for exclusion in specs.parse_exclusions(EXCLUSIONS.read_text()):
             self.assertTrue(exclusion.reason and not re.search(exclusion.pattern, ""), exclusion)

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
 import time
@@ -13,18 +14,20 @@ from runner import isolation, tools
 from runner.outcome import Outcome
 from runner.paths import ROOT, TOOLS_DIR
 
-from . import images, registry, specs
+from . import images, installed, registry, specs, storage_images
 
 EXCLUSIONS = ROOT / tools.UPSTREAM_MODULE / "exclusions.toml"
 REPORTS = ROOT / "target" / "conformance"
 SUITE = TOOLS_DIR / "e2e/bin"
 KUBERNETES = TOOLS_DIR / "kubernetes/bin"
 TIME_LIMIT = "45m"
+# Specs on an emulated node time out, and those that stop a kubelet disturb each other.
+MAX_PROCS = {"emulated": 3, "host-access": 1}
 
 
 def fill_registry(directory: Path) -> set[str]:
     """Returns the registry hosts that the suite names."""
-    built = images.build(TOOLS_DIR, directory)
+    built = images.build(TOOLS_DIR, directory) | storage_images.build(TOOLS_DIR / "e2e-root/root")
     hosts = {"docker.io"}
     uploaded: dict[str, str] = {}
     for name in subprocess.check_output([SUITE / "e2e.test", "--list-images"], text=True).split():
@@ -69,6 +72,11 @@ def configure(kubeconfig: Path, part: str) -> None:
 @contextmanager
 def cluster(keelson: Path, part: str, directory: Path, hosts: set[str], logs: Path) -> Iterator[Path]:
     """Yields the kubeconfig."""
+    if part in specs.INSTALLED:
+        with installed.cluster(keelson.parent, directory, hosts, logs, emulated=part == "emulated") as kubeconfig:
+            configure(kubeconfig, part)
+            yield kubeconfig
+        return
     nodes, path = f"--nodes={specs.node_count(part)}", runtime_path(directory.parent, part)
     with isolation.cluster(keelson, directory, logs, nodes, path=path) as address:
         registry.redirect(hosts, address)
@@ -107,8 +115,14 @@ def run_part(name: str, arguments: argparse.Namespace, scratch: Path, hosts: set
     selected = {spec.name for spec in listed if spec.state == "passed"}
     if not selected:
         raise ValueError(f"no spec of {name} matches FOCUS")
+    procs = min(arguments.procs, MAX_PROCS.get(name, arguments.procs))
+    if name == "emulated" and not arguments.focus:
+        print(f"==> {name}: a sample with SEED={arguments.seed} CASES={arguments.cases}", flush=True)
+        selected = specs.kernel_sample(selected, exclusions, arguments.cases, arguments.seed)
+        selection += [f"--focus={re.escape(spec)}$" for spec in selected]
+        exclusions = [exclusion for exclusion in exclusions if exclusion.cause != "kernel"]
     print(f"==> {name}: {len(selected)} specs; the log is {reports / 'report.log'}", flush=True)
-    options = [f"--procs={min(arguments.procs, len(selected))}", f"--timeout={TIME_LIMIT}", "--randomize-all"]
+    options = [f"--procs={min(procs, len(selected))}", f"--timeout={TIME_LIMIT}", "--randomize-all"]
     skips = [f"--skip={exclusion.pattern}" for exclusion in exclusions if not exclusion.is_skip]
     with cluster(arguments.programs / "keelson", name, scratch / "cluster", hosts, reports) as kubeconfig:
         results = ginkgo(reports / "report.json", kubeconfig, nodes, [*selection, *options, *skips])
@@ -144,17 +158,24 @@ def main() -> int:
     parser.add_argument("--programs", type=Path, required=True, help="directory of Keelson's binaries")
     parser.add_argument("--focus", default=os.environ.get("KEELSON_FOCUS"), help="regular expression for spec names")
     parser.add_argument("--procs", type=int, default=10, help="specs that run at once")
+    parser.add_argument("--seed", type=int, default=os.environ.get("KEELSON_SEED", 0), help="of the emulated sample")
+    parser.add_argument("--cases", type=int, default=os.environ.get("KEELSON_CASES", 3), help="its specs per pattern")
     parser.add_argument("parts", nargs="*")
     arguments = parser.parse_args()
     arguments.parts = [name for word in arguments.parts for name in word.split(",")]
     for name in arguments.parts:
         if name not in specs.PARTS:
             raise ValueError(f"unknown part {name!r}; choose from {', '.join(specs.PARTS)}")
-    arguments.parts = arguments.parts or (["focus"] if arguments.focus else specs.CONFORMANCE)
+    arguments.parts = arguments.parts or (["focus"] if arguments.focus else specs.DEFAULT)
     needed = tools.named("kubernetes", "e2e", "e2e-root", "socket-relay", "coredns")
     if "containerd-2" in arguments.parts:
         needed |= tools.named("containerd-2")
-    return isolation.run(lambda scratch: run(arguments, scratch), needed)
+    if any(name in specs.INSTALLED for name in arguments.parts):
+        needed |= tools.named("containerd-2", "crictl", "e2e-host")
+    if "emulated" in arguments.parts:
+        needed |= tools.named("e2e-vm")
+    packages = "kernel" if "emulated" in arguments.parts else "test"
+    return isolation.run(lambda scratch: run(arguments, scratch), needed, packages)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Which specs a part runs, and what their results mean."""
 
 import json
+import random
 import re
 import tomllib
 from dataclasses import dataclass, field
@@ -14,6 +15,8 @@ SIGS = "/^sig-(network|node|scheduling|storage)$/"
 PARTS: dict[str, str] = {
     "parallel": "Conformance && !Serial",
     "serial": "Conformance && Serial",
+    "installed-parallel": "Conformance && !Serial",
+    "installed-serial": "Conformance && Serial",
     **{
         name: f"{BEYOND_CONFORMANCE} && {labels}"
         for name, labels in {
@@ -31,6 +34,9 @@ PARTS: dict[str, str] = {
             "storage-drivers": "sig-storage && !Driver: isEmpty",
             "three-zones": SIGS,
             "containerd-2": SIGS,
+            "dual-stack": SIGS,
+            "host-access": SIGS,
+            "emulated": SIGS,
         }.items()
     },
 }
@@ -39,9 +45,17 @@ NAMED_SPECS = {
     "three-zones": "Traffic Distribution|Topology Hints|Multi-AZ Clusters|should use volumes spread across nodes"
     "|HealthCheckNodePort correctly when ExternalTrafficPolicy changes",
     "containerd-2": r"Feature:(UserNamespacesSupport|SupplementalGroupsPolicy)\]",
+    "dual-stack": r"Feature:IPv6DualStack\]",
+    # These restart daemons over SSH, read the node's journal or files, or enter the mount namespace of its process 1.
+    "host-access": r"GenericPersistentVolume When kubelet restarts|deleted while kubelet is down|Feature:NodeLogQuery\]"
+    "|Mount propagation should propagate|should remount stale subpath bind mount"
+    "|RuntimeClass should run a Pod requesting a RuntimeClass with",
 }
-CONFORMANCE = ("parallel", "serial")
-CAUSES = ("outside", "provider", "machine", "runner", "image", "difference", "missing", "bug")
+DEFAULT = ("parallel", "serial")
+CONFORMANCE = (*DEFAULT, "installed-parallel", "installed-serial")
+# These run on hosts with systemd and the packages, and the others on a local cluster.
+INSTALLED = ("installed-parallel", "installed-serial", "dual-stack", "host-access", "emulated")
+CAUSES = ("outside", "provider", "kernel", "machine", "runner", "image", "difference", "missing", "bug")
 
 
 def selection(part: str, focus: str | None) -> list[str]:
@@ -49,13 +63,14 @@ def selection(part: str, focus: str | None) -> list[str]:
     options = [f"--label-filter={PARTS.get(part, '')}"]
     if pattern := focus or NAMED_SPECS.get(part):
         options.append(f"--focus={pattern}")
-    elif part not in CONFORMANCE:
+    elif part not in (*CONFORMANCE, "emulated"):
         options += [f"--skip={each}" for each in NAMED_SPECS.values()]
     return options
 
 
 def node_count(part: str) -> int:
-    return 6 if part == "three-zones" else 2
+    """Of the nodes that run pods."""
+    return {"three-zones": 6, "emulated": 1}.get(part, 3 if part in INSTALLED else 2)
 
 
 @dataclass(frozen=True)
@@ -79,6 +94,21 @@ def parse_exclusions(text: str) -> list[Exclusion]:
         for key in ("specs", "skips")
         for pattern in group.get(key, [])
     ]
+
+
+def is_excluded(name: str, exclusions: list[Exclusion]) -> bool:
+    return any(re.search(each.pattern, name) for each in exclusions if not each.is_skip)
+
+
+def kernel_sample(names: set[str], exclusions: list[Exclusion], size: int, seed: int) -> set[str]:
+    """Up to `size` specs for each pattern with the cause `kernel`, of those that nothing else excludes."""
+    others = [each for each in exclusions if each.cause != "kernel"]
+    candidates = sorted(name for name in names if not is_excluded(name, others))
+    random.Random(seed).shuffle(candidates)
+    sample: set[str] = set()
+    for exclusion in exclusions:
+        sample.update([name for name in candidates if is_excluded(name, [exclusion])][:size])
+    return sample
 
 
 @dataclass(frozen=True)
@@ -125,7 +155,7 @@ def tally(selected: set[str], results: list[Spec], exclusions: list[Exclusion]) 
             counts.failed.append(spec)
         elif spec.name not in selected:
             continue
-        elif any(re.search(each.pattern, spec.name) for each in exclusions if not each.is_skip):
+        elif is_excluded(spec.name, exclusions):
             counts.excluded.append(spec)
         elif any(re.search(each.pattern, spec.message) for each in exclusions if each.is_skip):
             counts.skipped.append(spec)

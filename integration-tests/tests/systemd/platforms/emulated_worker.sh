@@ -1,7 +1,7 @@
 #!/bin/bash
 # Makes the disk, kernel and initrd of a Debian 13 VM in the current directory. It is 192.0.2.2 and accepts the SSH key
 # in the file `key`.
-# usage: emulated_worker.sh arm64 | emulated_worker.sh selinux BASE-SYSTEM
+# usage: emulated_worker.sh arm64 | emulated_worker.sh selinux|e2e BASE-SYSTEM
 set -euo pipefail
 shopt -s nullglob
 download=$(dirname "$0")/../../../../deploy/packages/download
@@ -26,6 +26,11 @@ if [ "$1" = arm64 ]; then
     ssh-keygen -q -t ed25519 -N '' -f root/etc/ssh/ssh_host_ed25519_key
     ln -s /dev/null root/etc/systemd/system/systemd-udev-trigger.service
 else
+    if [ "$1" = selinux ]; then
+        packages+=(selinux-policy-default)
+    else
+        packages+=(systemd systemd-sysv dbus apparmor nfs-common open-iscsi procps sudo xfsprogs)
+    fi
     cp -a "$2" root
     cp /etc/resolv.conf root/etc/resolv.conf
     # Packages must not start their servers on this host.
@@ -35,10 +40,17 @@ else
         mount -t proc proc root/proc
         chroot root apt-get update -qq
         chroot root apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe-io "$@"
-    ' bash "${packages[@]}" udev selinux-policy-default
-    # What `semanage permissive -a` does, which the manual asks for with Debian's policy.
-    printf '(typepermissive %s)\n' kubelet_t dockerd_t > root/root/permissive.cil
-    chroot root semodule --noreload --install /root/permissive.cil
+    ' bash "${packages[@]}" udev
+    if [ "$1" = selinux ]; then
+        # What `semanage permissive -a` does, which the manual asks for with Debian's policy.
+        printf '(typepermissive %s)\n' kubelet_t dockerd_t > root/root/permissive.cil
+        chroot root semodule --noreload --install /root/permissive.cil
+    else
+        # The suite's storage servers run in pods, which cannot load modules.
+        printf '%s\n' nfsd iscsi_target_mod target_core_file > root/etc/modules-load.d/e2e.conf
+        systemctl --quiet --root=root mask nfs-server.service nginx.service
+        install -t root/usr/bin ../containerd-2/bin/{containerd*,ctr}
+    fi
     rm -r root/usr/sbin/policy-rc.d root/var/cache/apt/archives/*.deb
     "$download" trixie amd64 debs linux-image-cloud-amd64
     unpack debs/linux-{image,binary,modules}-*.deb
@@ -60,7 +72,8 @@ version=$(ls root/usr/lib/modules)
 mv root/boot/vmlinuz-* kernel
 # depmod decompresses every module, and most are for hardware.
 (cd "root/usr/lib/modules/$version/kernel" && rm -rf sound drivers/net/{ethernet,wireless} &&
-    find drivers -mindepth 1 -maxdepth 1 ! -name block ! -name net ! -name virtio -exec rm -r {} +)
+    find drivers -mindepth 1 -maxdepth 1 ! -name block ! -name net ! -name scsi ! -name target ! -name virtio \
+        -exec rm -r {} +)
 depmod --basedir root "$version"
 mkdir -p early/{dev,root}
 cp root/usr/bin/busybox early
