@@ -189,6 +189,8 @@ def container(host: Host, directory: Path, key: Path, logs: Path) -> Iterator[No
         wait_for_boot(host, process, console)
         # nspawn mounts the cgroup v1 hierarchies read-only.
         host.run("findmnt -nl -t cgroup -O ro -o TARGET | xargs -rn1 mount -o remount,bind,rw")
+        # Also the settings of a network namespace that it did not create. Host ports need to change them.
+        host.run("mount --bind /proc/sys/net /proc/sys/net; mount -o remount,bind,rw /proc/sys/net")
         yield
     process.wait()
     shutil.rmtree(Path("/run/systemd/nspawn/propagate", machine), ignore_errors=True)
