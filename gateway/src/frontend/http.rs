@@ -12,7 +12,7 @@ use http::header::{ALT_SVC, CONNECTION, HeaderValue};
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -148,15 +148,7 @@ async fn serve_http2(stream: impl AsyncStream + 'static, client: Arc<ClientConne
     });
     let stream = CoalescingStream::new(stream);
     let mut poller = CoalescingPoller::new(stream.clone());
-    let mut builder = hyper::server::conn::http2::Builder::new(poller.executor());
-    builder
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
-        .max_header_list_size(MAX_HEADER_BYTES)
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20)
-        .keep_alive_interval(Duration::from_secs(30))
-        .keep_alive_timeout(Duration::from_secs(20));
+    let builder = daemon::http::http2_server(poller.executor(), MAX_CONCURRENT_STREAMS, MAX_HEADER_BYTES);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
         outcome = poll_fn(|cx| poller.poll(connection.as_mut(), cx)) => return Ok(outcome?),

@@ -255,15 +255,7 @@ async fn serve_connection(
     let outcome = if http2 {
         let stream = CoalescingStream::new(stream);
         let mut poller = CoalescingPoller::new(stream.clone());
-        let mut builder = hyper::server::conn::http2::Builder::new(poller.executor());
-        builder
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(limits.streams)
-            .max_header_list_size(limits.headers.saturating_mul(2))
-            .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(4 << 20)
-            .keep_alive_interval(Duration::from_secs(30))
-            .keep_alive_timeout(Duration::from_secs(20));
+        let builder = http2_server(poller.executor(), limits.streams, limits.headers.saturating_mul(2));
         let connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
         let poll = |connection: Pin<&mut _>, cx: &mut Context<'_>| poller.poll(connection, cx);
         drive(connection, poll, leaving.wait(&last), |connection| {
@@ -286,6 +278,23 @@ async fn serve_connection(
     if let Err(error) = outcome {
         tracing::debug!(%address, %error, "connection ended");
     }
+}
+
+/// The HTTP/2 settings of every server.
+pub fn http2_server<E>(executor: E, max_streams: u32, max_header_bytes: u32) -> hyper::server::conn::http2::Builder<E> {
+    let mut builder = hyper::server::conn::http2::Builder::new(executor);
+    builder
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(max_streams)
+        // A client may cancel all its requests before a busy server has read them. Beyond that, it is a rapid reset
+        // attack, and the connection is closed.
+        .max_pending_accept_reset_streams(max_streams as usize)
+        .max_header_list_size(max_header_bytes)
+        .initial_stream_window_size(1 << 20)
+        .initial_connection_window_size(4 << 20)
+        .keep_alive_interval(Duration::from_secs(30))
+        .keep_alive_timeout(Duration::from_secs(20));
+    builder
 }
 
 /// Disables Nagle's algorithm, and enables keepalives to detect dead peers.

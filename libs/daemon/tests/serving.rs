@@ -214,7 +214,15 @@ fn hello_server(limits: ServerLimits) -> (tempfile::TempDir, TlsFiles, u16, Shut
 }
 
 async fn connect(files: &TlsFiles, port: u16) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
-    let tls = ClientTls::load(files.clone()).unwrap().config(&["http/1.1"]).unwrap();
+    connect_with(files, port, "http/1.1").await
+}
+
+async fn connect_with(
+    files: &TlsFiles,
+    port: u16,
+    protocol: &str,
+) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
+    let tls = ClientTls::load(files.clone()).unwrap().config(&[protocol]).unwrap();
     let tcp = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let name = rustls::pki_types::ServerName::try_from("localhost").unwrap();
     tokio_rustls::TlsConnector::from(tls).connect(name, tcp).await.unwrap()
@@ -351,4 +359,47 @@ async fn marked_connections_close_last() {
         "now it has been asked to leave"
     );
     server.await.unwrap().unwrap();
+}
+
+fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = u8::try_from(payload.len()).unwrap();
+    [&[0, 0, length, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+}
+
+#[tokio::test]
+async fn connection_survives_the_cancellation_of_all_its_requests() {
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+    const END_HEADERS_AND_STREAM: u8 = 5;
+    const CANCEL: [u8; 4] = [0, 0, 0, 8];
+    // GET https://a/ in HPACK.
+    let request = |stream| http2_frame(HEADERS, END_HEADERS_AND_STREAM, stream, b"\x82\x87\x84\x01\x01a");
+
+    let (_dir, files, port, shutdown) = hello_server(ServerLimits::default());
+    for (cancelled, expected) in [(250, "hello"), (251, "too_many_resets")] {
+        let mut frames = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        frames.extend(http2_frame(SETTINGS, 0, 0, &[]));
+        for stream in (0..cancelled).map(|number| 2 * number + 1) {
+            frames.extend(request(stream));
+            frames.extend(http2_frame(RST_STREAM, 0, stream, &CANCEL));
+        }
+        frames.extend(request(2 * cancelled + 1));
+        let mut connection = connect_with(&files, port, "h2").await;
+        // One TLS record, so that the server reads all frames at once.
+        connection.write_all(&frames).await.unwrap();
+        let answer = loop {
+            let mut header = [0; 9];
+            connection.read_exact(&mut header).await.unwrap();
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
+            connection.read_exact(&mut payload).await.unwrap();
+            if matches!(header[3], DATA | GOAWAY) {
+                break String::from_utf8_lossy(&payload).into_owned();
+            }
+        };
+        assert!(answer.ends_with(expected), "{cancelled}: {answer:?}");
+    }
+    shutdown.request();
 }
