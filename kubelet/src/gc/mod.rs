@@ -10,7 +10,7 @@ use crate::isolation::{KeyedSemaphore, catch_panic};
 use crate::logs::links;
 use crate::metrics::Metrics;
 use crate::pinning::PinningManager;
-use crate::pods::PodWorkers;
+use crate::pods::{MIN_GRACE_SECONDS, PodWorkers};
 use crate::runtime::cgroups::CgroupManager;
 use crate::runtime::images::ImagePuller as Puller;
 use crate::runtime::labels;
@@ -41,10 +41,6 @@ const IMAGE_GC_PERIOD: Duration = Duration::from_secs(300);
 const DEAD_CONTAINERS_TO_KEEP: usize = 1;
 /// A sandbox younger than this may belong to a pod that is still being added.
 const ORPHAN_GRACE_NANOS: u64 = 1_000_000_000;
-/// Upstream's minimum. The pod is gone from the API, so its replacement may already run and use its volumes.
-const ORPHAN_STOP_SECONDS: i64 = 2;
-/// An orphan's volumes, devices and cgroup are released by the round after the one that removed its sandbox.
-const DELAY_AFTER_ORPHANS: Duration = Duration::from_secs(2);
 const CONCURRENT_REMOVALS: usize = 8;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -123,18 +119,12 @@ impl GarbageCollector {
             "check that the container runtime is running",
         );
         loop {
-            let delay = match catch_panic(self.collect_pods()).await {
-                Ok(delay) => {
-                    failure_log.succeeded();
-                    delay
-                }
-                Err(error) => {
-                    failure_log.failed(&format!("{error:#}"));
-                    CONTAINER_GC_PERIOD
-                }
-            };
+            match catch_panic(self.collect_pods()).await {
+                Ok(()) => failure_log.succeeded(),
+                Err(error) => failure_log.failed(&format!("{error:#}")),
+            }
             tokio::select! {
-                () = tokio::time::sleep(delay) => {}
+                () = tokio::time::sleep(CONTAINER_GC_PERIOD) => {}
                 () = stop.cancelled() => return,
             }
         }
@@ -189,10 +179,10 @@ impl GarbageCollector {
         failures
     }
 
-    /// Returns the time until the next round.
-    async fn collect_pods(&self) -> anyhow::Result<Duration> {
+    /// Runs one round for pods and containers. A removal that fails does not prevent the others.
+    pub async fn collect_pods(&self) -> anyhow::Result<()> {
         let Self { pods, targets, .. } = self;
-        let (sandboxes, containers) = tokio::try_join!(
+        let (mut sandboxes, containers) = tokio::try_join!(
             targets.runtime.list_sandboxes(None),
             targets.runtime.list_containers(None)
         )?;
@@ -234,11 +224,11 @@ impl GarbageCollector {
                 Ok(remove_orphan(&id, &inside, &targets).await?)
             }));
         }
-        let delay = if removals.is_empty() {
-            CONTAINER_GC_PERIOD
-        } else {
-            DELAY_AFTER_ORPHANS
-        };
+        if !removals.is_empty() {
+            failures.record(self.remove_all(std::mem::take(&mut removals)).await.into_result());
+            // An orphan that could not be removed keeps its volumes, devices and cgroup.
+            sandboxes = targets.runtime.list_sandboxes(None).await?;
+        }
         let in_use: BTreeSet<&String> = sandboxes
             .iter()
             .filter_map(|sandbox| sandbox.labels.get(labels::POD_UID))
@@ -277,16 +267,17 @@ impl GarbageCollector {
             }));
         }
         failures.record(self.remove_all(removals).await.into_result());
-        failures.into_result().map(|()| delay)
+        failures.into_result()
     }
 }
 
-/// Stops and removes an orphaned sandbox and its containers.
+/// Stops and removes an orphaned sandbox and its containers. They get the minimum grace period, because the pod is gone
+/// from the API, so its replacement may already run and use its volumes.
 async fn remove_orphan(sandbox: &str, containers: &[cri::Container], targets: &GcTargets) -> Result<(), CriError> {
     let stops = containers
         .iter()
         .filter(|container| ObservedContainerState::from_cri(container.state) == ObservedContainerState::Running)
-        .map(|container| targets.runtime.stop_container(&container.id, ORPHAN_STOP_SECONDS));
+        .map(|container| targets.runtime.stop_container(&container.id, MIN_GRACE_SECONDS));
     try_join_all(stops).await?;
     targets.runtime.stop_sandbox(sandbox).await?;
     targets.runtime.remove_sandbox(sandbox).await

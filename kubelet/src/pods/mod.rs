@@ -80,6 +80,7 @@ use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
+pub(crate) use stop::MIN_GRACE_SECONDS;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 pub use workers::{PodEviction, PodWorkers};

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 /// The time left for SIGTERM if the hook used up the grace period.
-const MIN_GRACE_SECONDS: i64 = 2;
+pub(crate) const MIN_GRACE_SECONDS: i64 = 2;
 /// Limits how many dead sandboxes are stopped at once. After a kubelet start there is one for every terminated pod, and
 /// each runs the CNI plugins.
 static SANDBOX_RELEASE_PERMITS: Semaphore = Semaphore::const_new(8);

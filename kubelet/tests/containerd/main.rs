@@ -11,6 +11,7 @@ mod image_volumes;
 mod isolation;
 mod local_volumes;
 mod logs;
+mod orphans;
 mod pod_features;
 mod pods_api;
 mod pressure;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const MEBIBYTE: u64 = 1 << 20;
 
-fn collector(node: &TestKubelet) -> Arc<GarbageCollector> {
+pub(super) fn collector(node: &TestKubelet) -> Arc<GarbageCollector> {
     let deps = &node.deps;
     let targets = gc::GcTargets {
         pinning: node.deps.pinning.clone(),
