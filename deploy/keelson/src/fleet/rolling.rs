@@ -1,8 +1,8 @@
 //! Upgrades hosts one at a time, in the order of the version skew policy.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 use super::payload::Payload;
 use super::remote::{Remote, STAGE_DIR, resumable_step};
@@ -10,6 +10,7 @@ use crate::cluster::lease::HELD_VARIABLE;
 use crate::cluster::workloads::WorkloadsFlag;
 use crate::release::component::UpgradeComponent;
 use crate::system::output;
+use crate::system::retry::retry_for;
 
 /// How long the API servers may be unready after a host's upgrade, as during a leader election.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,11 +67,8 @@ pub fn upgrade(
             if order[position + 1..].iter().any(|(later, _)| later == index) {
                 command += " --first-pass";
             }
-            let start = Instant::now();
-            while let Err(error) = precondition(remote) {
-                ensure!(position > 0 && start.elapsed() < SETTLE_TIMEOUT, error);
-                std::thread::sleep(Duration::from_secs(1));
-            }
+            let timeout = if position == 0 { Duration::ZERO } else { SETTLE_TIMEOUT };
+            retry_for(timeout, || precondition(remote))?;
             remote.show(&resumable_step("upgrade", &command), "")
         };
         let outcome = run_pass().inspect_err(|_| drop(remote.run(&format!("rm -rf {STAGE_DIR} {STAGE_DIR}.new"), "")));

@@ -5,6 +5,7 @@ pub mod fence_agent;
 pub mod host;
 pub mod output;
 pub mod report;
+pub mod retry;
 pub mod runtime;
 pub mod selinux;
 pub mod timer;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::Value;
@@ -21,6 +21,7 @@ use crate::node::ADMIN_KUBECONFIG;
 use crate::pki;
 use crate::release::platform::Platform;
 use crate::system::output::{self, Progress};
+use crate::system::retry::retry_for;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -409,29 +410,20 @@ impl Run<'_> {
 
     /// Without the pod network, nodes become Ready only after the operator has installed another.
     fn wait_until_ready(&self) -> Result<()> {
-        let (start, has_network) = (Instant::now(), self.config.components.pod_network);
+        let has_network = self.config.components.pod_network;
         let state = if has_network { "Ready" } else { "registered" };
-        loop {
-            let checked = self
-                .summary(self.leader, "keelson")
-                .and_then(|ClusterSummary { nodes, .. }| {
-                    let names = self.hosts.iter().map(|target| target.host.name.as_str());
-                    let waiting = Vec::from_iter(
-                        names.filter(|name| nodes.get(*name).is_none_or(|is_ready| has_network && !is_ready)),
-                    );
-                    ensure!(
-                        waiting.is_empty(),
-                        "not {state}: {}; run `keelson status` there",
-                        waiting.join(", ")
-                    );
-                    Ok(())
-                });
-            match checked {
-                Ok(()) => break,
-                Err(error) if start.elapsed() > READY_TIMEOUT => return Err(error),
-                Err(_) => std::thread::sleep(Duration::from_millis(500)),
-            }
-        }
+        retry_for(READY_TIMEOUT, || {
+            let ClusterSummary { nodes, .. } = self.summary(self.leader, "keelson")?;
+            let names = self.hosts.iter().map(|target| target.host.name.as_str());
+            let waiting =
+                Vec::from_iter(names.filter(|name| nodes.get(*name).is_none_or(|is_ready| has_network && !is_ready)));
+            ensure!(
+                waiting.is_empty(),
+                "not {state}: {}; run `keelson status` there",
+                waiting.join(", ")
+            );
+            Ok(())
+        })?;
         self.progress.step(format_args!("all hosts are {state}"));
         Ok(())
     }

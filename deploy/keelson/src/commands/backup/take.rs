@@ -4,7 +4,7 @@
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use client::{Client, Config};
@@ -21,6 +21,7 @@ use crate::cluster::api::{self, ApiClient};
 use crate::cluster::nodes;
 use crate::config::backup::DEFAULT_BACKUP_DIR;
 use crate::node::{ADMIN_KUBECONFIG, NodeList};
+use crate::system::retry::retry_for;
 use crate::system::{block_on, output};
 
 /// Printed for backups without a passphrase.
@@ -160,15 +161,14 @@ fn lock(folder: &Path, timeout: Duration, report: impl FnOnce(String)) -> Result
         return Ok(opened);
     }
     report(format!("waiting for another backup to {}", folder.display()));
-    let deadline = Instant::now() + timeout;
-    while is_busy() {
+    retry_for(timeout, || {
         ensure!(
-            Instant::now() < deadline,
+            !is_busy(),
             "another backup is being written to {}; if it is stuck, find its process with `lslocks` and stop it",
             folder.display()
         );
-        std::thread::sleep(Duration::from_millis(200));
-    }
+        Ok(())
+    })?;
     Ok(opened)
 }
 

@@ -8,8 +8,7 @@ mod plan;
 mod probe;
 
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
@@ -27,6 +26,7 @@ use crate::node::node_list::NodeList;
 use crate::node::{CLUSTER_DIR, renewal};
 use crate::pki;
 use crate::pki::rotation::{CaRotation, RotationStage};
+use crate::system::retry::retry_for;
 use crate::system::{block_on, output};
 use plan::{ProbedNode, RotationStep};
 
@@ -35,9 +35,8 @@ const CLUSTER_INFO_PATH: &str = "/api/v1/namespaces/kube-public/configmaps/clust
 const TOKEN_SECRETS_PATH: &str = "/api/v1/secrets?fieldSelector=type%3Dkubernetes.io%2Fservice-account-token";
 /// The command that brings a node up to the current stage.
 const RENEW_COMMAND: &str = "keelson pki renew --due";
-/// How long daemons may take to apply a change.
+/// How long daemons may take to apply a change, or to restart.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(90);
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time no pod has a token signed by the old key, unless it requested a longer lifetime.
 const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
@@ -65,12 +64,12 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
     );
     crate::node::install::recover_credentials()?;
     let key = ca_rotation::sealing_key(&Path::new(CONFIG_DIR).join("pki"))?;
-    with_retries(connect_to_cluster)?;
+    retry_for(CONVERGE_TIMEOUT, connect_to_cluster)?;
     let lease = RolloutLease::acquire(&crate::node::administrator_client()?, "pki rotate-ca")?;
     let mut printed_stage = None;
     loop {
         lease.check()?;
-        let (api, nodes) = with_retries(connect_to_cluster)?;
+        let (api, nodes) = retry_for(CONVERGE_TIMEOUT, connect_to_cluster)?;
         let Some(mut change) = block_on(ca_rotation::read(&api, &key))?? else {
             let change = start_rotation(&api, &nodes, arguments)?;
             save_progress(&api, &key, &change)?;
@@ -117,18 +116,6 @@ fn connect_to_cluster() -> Result<(ApiClient, Vec<ClusterNode>)> {
     let mut nodes = block_on(nodes::list(&api))??;
     nodes.sort_by_key(|machine| machine.name != own);
     Ok((api, nodes))
-}
-
-/// Retries until the timeout, because API servers are briefly unavailable while they restart.
-fn with_retries<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let start = Instant::now();
-    loop {
-        match attempt() {
-            Err(error) if start.elapsed() > CONVERGE_TIMEOUT => return Err(error),
-            Err(_) => thread::sleep(RETRY_INTERVAL),
-            done => return done,
-        }
-    }
 }
 
 async fn probe_all(api: &ApiClient, change: &CaRotation, nodes: &[ClusterNode]) -> Vec<ProbedNode> {
@@ -206,16 +193,22 @@ fn update_next_node(
     let Some(machine) = late.first() else { return Ok(true) };
     let position = nodes.iter().position(|node| node.name == machine.name);
     let at = position.context("the node is no longer in the cluster")?;
+    let name = &machine.name;
     if !machine.seen.answers {
-        wait_until_responding(change, &nodes[at])?;
+        // Its daemons may still be restarting after an interrupted run of this command.
+        output::line(format_args!("  waiting for {name} to respond"));
+        let failure = format!(
+            "node {name} is not responding; start it, or remove it with `keelson node remove {name}`, then run this command again"
+        );
+        wait_for_node(change, &nodes[at], |node| node.seen.answers, &failure)?;
         // It may have returned with the current stage.
         return Ok(true);
     }
     if machine.control_plane {
-        with_retries(|| block_on(nodes::check_servers(api, nodes))?)?;
+        retry_for(CONVERGE_TIMEOUT, || block_on(nodes::check_servers(api, nodes))?)?;
     } else {
         // Workers and pods read the trusted CAs from there.
-        with_retries(|| block_on(publish_ca_bundle(api, change))?)?;
+        retry_for(CONVERGE_TIMEOUT, || block_on(publish_ca_bundle(api, change))?)?;
     }
     match &arguments.ssh {
         _ if at == 0 => renewal::renew_due_with_lease(OffsetDateTime::now_utc())?,
@@ -233,31 +226,27 @@ fn update_next_node(
             return Ok(false);
         }
     }
-    let follows = || {
-        // The administrator's certificate may have changed.
-        let (api, _) = connect_to_cluster()?;
-        let seen = block_on(probe::probe_node(&api, change, &nodes[at]))?;
-        ensure!(
-            seen.has_reached(change.stage),
-            "{}: its daemons have not loaded the new certificates; check `journalctl -p warning` on that node, and that its keelson is not older than this one",
-            machine.name
-        );
-        Ok(())
-    };
-    with_retries(follows)?;
-    output::line(format_args!("  {} updated", machine.name));
+    let failure = format!(
+        "{name}: its daemons have not loaded the new certificates; check `journalctl -p warning` on that node, and that its keelson is not older than this one"
+    );
+    wait_for_node(change, &nodes[at], |node| node.has_reached(change.stage), &failure)?;
+    output::line(format_args!("  {name} updated"));
     Ok(true)
 }
 
-/// A node's daemons may still be restarting after an interrupted run of this command.
-fn wait_until_responding(change: &CaRotation, node: &ClusterNode) -> Result<()> {
-    let name = &node.name;
-    output::line(format_args!("  waiting for {name} to respond"));
-    with_retries(|| {
+/// Probes a node until it meets `condition`. `failure` is the error if it does not.
+fn wait_for_node(
+    change: &CaRotation,
+    node: &ClusterNode,
+    condition: impl Fn(&ProbedNode) -> bool,
+    failure: &str,
+) -> Result<()> {
+    retry_for(CONVERGE_TIMEOUT, || {
+        // The administrator's certificate may have changed.
         let (api, _) = connect_to_cluster()?;
         ensure!(
-            block_on(probe::probe_node(&api, change, node))?.seen.answers,
-            "node {name} is not responding; start it, or remove it with `keelson node remove {name}`, then run this command again"
+            condition(&block_on(probe::probe_node(&api, change, node))?),
+            "{failure}"
         );
         Ok(())
     })
