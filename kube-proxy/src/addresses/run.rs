@@ -109,7 +109,7 @@ pub async fn run(
         ),
         rival: FailureLog::new(
             "hold the cluster's virtual IPs exclusively",
-            "remove the address from the host outside the cluster, or from the cluster's settings",
+            "remove the address from the other host, or from the cluster's settings",
         ),
         is_disputed: false,
         claims_by_nodes: BTreeMap::new(),
@@ -448,7 +448,7 @@ impl VipAnnouncer {
                 .filter(|service| candidates::addresses(service).contains(&address))
             {
                 let message = format!(
-                    "{error}, a host outside the cluster: remove the address from that host, or from the pool in the ConfigMap kube-system/load-balancing"
+                    "{error}: if that is a node, check its kube-proxy; otherwise remove the address from that host, or from the pool in the ConfigMap kube-system/load-balancing"
                 );
                 self.events
                     .event(&**service, EventType::Warning, "AddressConflict", message);
@@ -458,7 +458,7 @@ impl VipAnnouncer {
         if is_new {
             tracing::warn!(
                 error,
-                "a host outside the cluster is using a virtual IP of the cluster: remove it from that host, or from the cluster's settings"
+                "another host is using a virtual IP of the cluster: if that is a node, check its kube-proxy; otherwise remove the address from that host, or from the cluster's settings"
             );
         }
         is_new
