@@ -49,6 +49,9 @@ def exit_with(main: Callable[[], int]) -> NoReturn:
         sys.exit(main())
     except (ValueError, OSError, subprocess.CalledProcessError, tools.InstallError) as error:
         sys.exit(f"error: {error}")
+    except KeyboardInterrupt:
+        print("interrupted", file=sys.stderr)
+        sys.exit(128 + signal.SIGINT)
 
 
 def start_daemons(keelson: Path, directory: Path, *options: str, path: str | None = None) -> None:

@@ -28,16 +28,19 @@ class ConformanceTest(unittest.TestCase):
             self.assertEqual([name for name, found in vars(counts).items() if found], expected, spec)
 
     def test_kernel_sample_covers_each_pattern_and_follows_the_seed(self):
-        names = {f"{kind} {number}" for kind in ("nfs", "iscsi", "nfs online", "plain") for number in range(20)}
+        names = {f"{kind} {number}" for kind in ("nfs", "iscsi", "nfs online", "plain", "v2") for number in range(20)}
         exclusions = [
             Exclusion("nfs", "kernel", "why"),
             Exclusion("iscsi", "kernel", "why"),
             Exclusion("plain", "kernel", "why", True),
+            Exclusion("not on v1", "kernel", "why", True, "v2"),
             Exclusion("online", "outside", "why"),
         ]
         samples = [specs.kernel_sample(names, exclusions, 2, seed) for seed in (1, 1, 2, 3, 4)]
-        for sample in samples:
-            self.assertEqual(sorted(name.rpartition(" ")[0] for name in sample), ["iscsi", "iscsi", "nfs", "nfs"])
+        for sample, rest in samples:
+            kinds = sorted(name.rpartition(" ")[0] for name in sample)
+            self.assertEqual(kinds, ["iscsi", "iscsi", "nfs", "nfs", "v2", "v2"])
+            self.assertEqual(len(rest), 54)
         self.assertEqual(samples[0], samples[1])
         self.assertNotEqual(samples[0], samples[2])
 

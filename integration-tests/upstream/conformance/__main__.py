@@ -21,13 +21,13 @@ REPORTS = ROOT / "target" / "conformance"
 SUITE = TOOLS_DIR / "e2e/bin"
 KUBERNETES = TOOLS_DIR / "kubernetes/bin"
 TIME_LIMIT = "45m"
-# Specs on an emulated node time out, and those that stop a kubelet disturb each other.
-MAX_PROCS = {"emulated": 3, "host-access": 1}
 
 
-def fill_registry(directory: Path) -> set[str]:
+def fill_registry(directory: Path, *, with_storage_servers: bool = False) -> set[str]:
     """Returns the registry hosts that the suite names."""
-    built = images.build(TOOLS_DIR, directory) | storage_images.build(TOOLS_DIR / "e2e-root/root")
+    built = images.build(TOOLS_DIR, directory)
+    if with_storage_servers:
+        built |= storage_images.build(TOOLS_DIR / "e2e-root/root")
     hosts = {"docker.io"}
     uploaded: dict[str, str] = {}
     for name in subprocess.check_output([SUITE / "e2e.test", "--list-images"], text=True).split():
@@ -42,11 +42,11 @@ def fill_registry(directory: Path) -> set[str]:
     return hosts
 
 
-def runtime_path(directory: Path, part: str) -> str:
+def runtime_path(directory: Path, part: specs.Part) -> str:
     """A PATH whose containerd first adds the runtime handler that RuntimeClass specs expect."""
     path = os.environ["PATH"]
-    if part == "containerd-2":
-        path = f"{TOOLS_DIR / part / 'bin'}:{path}"
+    if part.containerd:
+        path = f"{TOOLS_DIR / part.containerd / 'bin'}:{path}"
     table = (
         '[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.test-handler]\nruntime_type = "io.containerd.runc.v2"'
     )
@@ -59,25 +59,26 @@ exec {shutil.which("containerd", path=path)} "$@"
     return f"{directory}:{path}"
 
 
-def configure(kubeconfig: Path, part: str) -> None:
+def configure(kubeconfig: Path, part: specs.Part) -> None:
     # A spec expects that no IngressClass is the default.
     commands = ["annotate ingressclass keelson ingressclass.kubernetes.io/is-default-class-"]
-    if part == "three-zones":
-        for index in range(specs.node_count(part)):
-            commands.append(f"label node node-{index + 1} topology.kubernetes.io/zone=zone-{index % 3}")
+    if part.zones:
+        for index in range(part.nodes):
+            commands.append(f"label node node-{index + 1} topology.kubernetes.io/zone=zone-{index % part.zones}")
     for command in commands:
         subprocess.check_output([KUBERNETES / "kubectl", f"--kubeconfig={kubeconfig}", *command.split()])
 
 
 @contextmanager
-def cluster(keelson: Path, part: str, directory: Path, hosts: set[str], logs: Path) -> Iterator[Path]:
+def cluster(keelson: Path, part: specs.Part, directory: Path, hosts: set[str], logs: Path) -> Iterator[Path]:
     """Yields the kubeconfig."""
-    if part in specs.INSTALLED:
-        with installed.cluster(keelson.parent, directory, hosts, logs, emulated=part == "emulated") as kubeconfig:
+    if part.cluster != "local":
+        emulated = part.cluster == "emulated"
+        with installed.cluster(keelson.parent, directory, hosts, logs, emulated=emulated) as kubeconfig:
             configure(kubeconfig, part)
             yield kubeconfig
         return
-    nodes, path = f"--nodes={specs.node_count(part)}", runtime_path(directory.parent, part)
+    nodes, path = f"--nodes={part.nodes}", runtime_path(directory.parent, part)
     with isolation.cluster(keelson, directory, logs, nodes, path=path) as address:
         registry.redirect(hosts, address)
         kubeconfig = directory / "pki/admin.kubeconfig"
@@ -103,41 +104,45 @@ def ginkgo(report: Path, kubeconfig: Path, nodes: int, options: list[str]) -> li
                 print(f"    {Path(log.name).read_text(errors='replace').count('•')} specs done", flush=True)
 
 
-def run_part(name: str, arguments: argparse.Namespace, scratch: Path, hosts: set[str]) -> specs.Tally:
+def run_part(name: str, part: specs.Part, arguments: argparse.Namespace, scratch: Path, hosts: set[str]) -> specs.Tally:
     reports = REPORTS / (f"{name}-focus" if arguments.focus and name in specs.PARTS else name)
     shutil.rmtree(reports, ignore_errors=True)
     reports.mkdir(parents=True)
     exclusions = specs.parse_exclusions(EXCLUSIONS.read_text())
-    selection, nodes = specs.selection(name, arguments.focus), specs.node_count(name)
+    selection, nodes = specs.selection(part, arguments.focus), part.nodes
     if arguments.focus:
         exclusions = [exclusion for exclusion in exclusions if exclusion.cause == "outside" or exclusion.is_skip]
     listed = ginkgo(reports / "selection.json", Path(os.devnull), nodes, [*selection, "--dry-run"])
     selected = {spec.name for spec in listed if spec.state == "passed"}
     if not selected:
         raise ValueError(f"no spec of {name} matches FOCUS")
-    procs = min(arguments.procs, MAX_PROCS.get(name, arguments.procs))
-    if name == "emulated" and not arguments.focus:
+    procs = arguments.procs or part.procs
+    unsampled: set[str] = set()
+    if part.cluster == "emulated" and not arguments.focus:
         print(f"==> {name}: a sample with SEED={arguments.seed} CASES={arguments.cases}", flush=True)
-        selected = specs.kernel_sample(selected, exclusions, arguments.cases, arguments.seed)
+        selected, unsampled = specs.kernel_sample(selected, exclusions, arguments.cases, arguments.seed)
         selection += [f"--focus={re.escape(spec)}$" for spec in selected]
         exclusions = [exclusion for exclusion in exclusions if exclusion.cause != "kernel"]
     print(f"==> {name}: {len(selected)} specs; the log is {reports / 'report.log'}", flush=True)
     options = [f"--procs={min(procs, len(selected))}", f"--timeout={TIME_LIMIT}", "--randomize-all"]
     skips = [f"--skip={exclusion.pattern}" for exclusion in exclusions if not exclusion.is_skip]
-    with cluster(arguments.programs / "keelson", name, scratch / "cluster", hosts, reports) as kubeconfig:
+    with cluster(arguments.programs / "keelson", part, scratch / "cluster", hosts, reports) as kubeconfig:
         results = ginkgo(reports / "report.json", kubeconfig, nodes, [*selection, *options, *skips])
-    return specs.tally(selected, results, exclusions)
+    counts = specs.tally(selected, results, exclusions)
+    counts.excluded += [spec for spec in results if spec.name in unsampled and spec.state == "skipped"]
+    return counts
 
 
-def run(arguments: argparse.Namespace, scratch: Path) -> bool:
+def run(parts: dict[str, specs.Part], arguments: argparse.Namespace, scratch: Path) -> bool:
     summary, succeeded = [], True
     outcome = Outcome()
     with registry.running(scratch):
         print("==> building the images", flush=True)
-        hosts = fill_registry(scratch)
-        for name in arguments.parts:
+        runs_kernel_specs = bool(arguments.focus) or any(part.cluster == "emulated" for part in parts.values())
+        hosts = fill_registry(scratch, with_storage_servers=runs_kernel_specs)
+        for name, part in parts.items():
             started = time.monotonic()
-            counts = run_part(name, arguments, scratch, hosts)
+            counts = run_part(name, part, arguments, scratch, hosts)
             for spec in counts.failed:
                 print(f"FAILED {spec.name}\n    {' '.join(spec.message.split())[:300]}")
             summary.append(f"{name}: {counts} in {(time.monotonic() - started) / 60:.0f} min")
@@ -147,7 +152,7 @@ def run(arguments: argparse.Namespace, scratch: Path) -> bool:
             outcome.skipped += len(counts.skipped)
             outcome.excluded += len(counts.excluded)
             # A cluster that makes a conformance spec skip itself does not conform.
-            succeeded &= not counts.failed and not (name in specs.CONFORMANCE and counts.skipped)
+            succeeded &= not counts.failed and not (part.is_conformance and counts.skipped)
     print("==> results", *summary, sep="\n")
     outcome.publish()
     return succeeded
@@ -157,25 +162,29 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="conformance")
     parser.add_argument("--programs", type=Path, required=True, help="directory of Keelson's binaries")
     parser.add_argument("--focus", default=os.environ.get("KEELSON_FOCUS"), help="regular expression for spec names")
-    parser.add_argument("--procs", type=int, default=10, help="specs that run at once")
+    parser.add_argument("--procs", type=int, help="specs that run at once, instead of the part's number")
     parser.add_argument("--seed", type=int, default=os.environ.get("KEELSON_SEED", 0), help="of the emulated sample")
     parser.add_argument("--cases", type=int, default=os.environ.get("KEELSON_CASES", 3), help="its specs per pattern")
     parser.add_argument("parts", nargs="*")
     arguments = parser.parse_args()
-    arguments.parts = [name for word in arguments.parts for name in word.split(",")]
-    for name in arguments.parts:
+    names = [name for word in arguments.parts for name in word.split(",")]
+    for name in names:
         if name not in specs.PARTS:
             raise ValueError(f"unknown part {name!r}; choose from {', '.join(specs.PARTS)}")
-    arguments.parts = arguments.parts or (["focus"] if arguments.focus else specs.DEFAULT)
-    needed = tools.named("kubernetes", "e2e", "e2e-root", "socket-relay", "coredns")
-    if "containerd-2" in arguments.parts:
-        needed |= tools.named("containerd-2")
-    if any(name in specs.INSTALLED for name in arguments.parts):
-        needed |= tools.named("containerd-2", "crictl", "e2e-host")
-    if "emulated" in arguments.parts:
-        needed |= tools.named("e2e-vm")
-    packages = "kernel" if "emulated" in arguments.parts else "test"
-    return isolation.run(lambda scratch: run(arguments, scratch), needed, packages)
+    if arguments.focus and not names:
+        parts = {"focus": specs.Part()}
+    else:
+        parts = {name: specs.PARTS[name] for name in names or specs.DEFAULT}
+    needed, packages = tools.named("kubernetes", "e2e", "e2e-root", "socket-relay", "coredns"), "test"
+    for part in parts.values():
+        if part.containerd:
+            needed |= tools.named(part.containerd)
+        if part.cluster != "local":
+            needed |= tools.named("containerd-2", "crictl", "e2e-host")
+        if part.cluster == "emulated":
+            needed |= tools.named("e2e-vm")
+            packages = "kernel"
+    return isolation.run(lambda scratch: run(parts, arguments, scratch), needed, packages)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ from runner.paths import ROOT, TOOLS_DIR
 from . import registry
 from .__main__ import REPORTS, cluster
 from .images import Image, Layer
+from .specs import Part
 
 PROGRAMS = TOOLS_DIR / "gateway-conformance"
 PROFILES = ",".join(f"GATEWAY-{name}" for name in ("HTTP", "GRPC", "TLS", "TCP", "UDP"))
@@ -83,7 +84,7 @@ def run(programs: Path, scratch: Path) -> bool:
     print(f"==> Gateway API conformance; the log is {log}", flush=True)
     with (
         registry.running(scratch),
-        cluster(programs / "keelson", "gateway", scratch / "cluster", fill_registry(), log.parent) as kubeconfig,
+        cluster(programs / "keelson", Part(), scratch / "cluster", fill_registry(), log.parent) as kubeconfig,
     ):
         check_crds(kubeconfig)
         status = run_suite(kubeconfig, log)

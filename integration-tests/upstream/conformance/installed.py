@@ -70,11 +70,16 @@ def cluster(programs: Path, directory: Path, registries: set[str], logs: Path, *
     """Yields the kubeconfig. Pods run on three control-plane nodes, or else on one emulated worker."""
     control_planes, workers = (CONTROL_PLANES[:1], [hosts.EMULATED]) if emulated else (CONTROL_PLANES, [])
     directory.mkdir()
-    key, packages, file, kubeconfig = (directory / name for name in ("key", "packages", "cluster.yaml", "kubeconfig"))
+    key, file, kubeconfig = (directory / name for name in ("key", "cluster.yaml", "kubeconfig"))
+    # The parts of a run share them.
+    packages = directory.with_name("packages")
     with ExitStack() as stack:
         stack.callback(subprocess.call, ["rm", "-rf", "--one-file-system", directory])
-        print("    building the packages and installing the hosts", flush=True)
-        run_logged([ROOT / "deploy/packages/build", programs, packages], logs / "packages.log", COMPRESSION="-Znone")
+        if not packages.exists():
+            print("    building the packages", flush=True)
+            build = ROOT / "deploy/packages/build"
+            run_logged([build, programs, packages], logs / "packages.log", COMPRESSION="-Znone")
+        print("    installing the hosts", flush=True)
         if emulated:
             key = hosts.VM_FILES / "key"
         else:

@@ -6,71 +6,92 @@ import re
 import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
+PARALLEL = "Conformance && !Serial"
+SERIAL = "Conformance && Serial"
 BEYOND_CONFORMANCE = "!Conformance && !Alpha && !Feature:OffByDefault"
 RESIZE = "(/InPlacePod/ || Feature:PodLevelResources)"
 SIGS = "/^sig-(network|node|scheduling|storage)$/"
-# Ginkgo label filters. Serial specs run alone, after the others of their part.
-PARTS: dict[str, str] = {
-    "parallel": "Conformance && !Serial",
-    "serial": "Conformance && Serial",
-    "installed-parallel": "Conformance && !Serial",
-    "installed-serial": "Conformance && Serial",
-    **{
-        name: f"{BEYOND_CONFORMANCE} && {labels}"
-        for name, labels in {
-            "api-machinery": "sig-api-machinery",
-            "apps": "sig-apps",
-            "auth": "sig-auth",
-            "cli": "sig-cli",
-            "network": "sig-network && !Feature:NetworkPolicy",
-            "network-policy": "sig-network && Feature:NetworkPolicy",
-            "node": f"sig-node && !DRA && !{RESIZE}",
-            "node-devices": "sig-node && DRA",
-            "node-resize": f"sig-node && !DRA && {RESIZE}",
-            "scheduling": "sig-scheduling",
-            "storage": "sig-storage && Driver: isEmpty",
-            "storage-drivers": "sig-storage && !Driver: isEmpty",
-            "three-zones": SIGS,
-            "containerd-2": SIGS,
-            "dual-stack": SIGS,
-            "host-access": SIGS,
-            "emulated": SIGS,
-        }.items()
-    },
-}
-# These parts have another kind of cluster. They take the specs with these names from the other parts.
-NAMED_SPECS = {
-    "three-zones": "Traffic Distribution|Topology Hints|Multi-AZ Clusters|should use volumes spread across nodes"
-    "|HealthCheckNodePort correctly when ExternalTrafficPolicy changes",
-    "containerd-2": r"Feature:(UserNamespacesSupport|SupplementalGroupsPolicy)\]",
-    "dual-stack": r"Feature:IPv6DualStack\]",
+
+
+@dataclass(frozen=True)
+class Part:
+    # A Ginkgo label filter. Serial specs run alone, after the others of their part.
+    labels: str = ""
+    # Takes the specs with these names from the other parts, whose clusters cannot run them.
+    names: str = ""
+    # `installed` has hosts with systemd and the packages. `emulated` also, with a worker in qemu that runs a sample.
+    cluster: Literal["local", "installed", "emulated"] = "local"
+    # Those that run pods.
+    nodes: int = 2
+    zones: int = 0
+    # A local cluster has the machine's containerd, unless this names a tool.
+    containerd: str = ""
+    # Specs that run at once.
+    procs: int = 10
+
+    @property
+    def is_conformance(self) -> bool:
+        return self.labels in (PARALLEL, SERIAL)
+
+
+def others(labels: str) -> str:
+    return f"{BEYOND_CONFORMANCE} && {labels}"
+
+
+PARTS: dict[str, Part] = {
+    "parallel": Part(PARALLEL),
+    "serial": Part(SERIAL),
+    "installed-parallel": Part(PARALLEL, cluster="installed", nodes=3),
+    "installed-serial": Part(SERIAL, cluster="installed", nodes=3),
+    "api-machinery": Part(others("sig-api-machinery")),
+    "apps": Part(others("sig-apps")),
+    "auth": Part(others("sig-auth")),
+    "cli": Part(others("sig-cli")),
+    "network": Part(others("sig-network && !Feature:NetworkPolicy")),
+    "network-policy": Part(others("sig-network && Feature:NetworkPolicy")),
+    "node": Part(others(f"sig-node && !DRA && !{RESIZE}")),
+    "node-devices": Part(others("sig-node && DRA")),
+    "node-resize": Part(others(f"sig-node && !DRA && {RESIZE}")),
+    "scheduling": Part(others("sig-scheduling")),
+    "storage": Part(others("sig-storage && Driver: isEmpty")),
+    "storage-drivers": Part(others("sig-storage && !Driver: isEmpty")),
+    "three-zones": Part(
+        others(SIGS),
+        "Traffic Distribution|Topology Hints|Multi-AZ Clusters|should use volumes spread across nodes"
+        "|HealthCheckNodePort correctly when ExternalTrafficPolicy changes",
+        nodes=6,
+        zones=3,
+    ),
+    "containerd-2": Part(
+        others(SIGS), r"Feature:(UserNamespacesSupport|SupplementalGroupsPolicy)\]", containerd="containerd-2"
+    ),
+    "dual-stack": Part(others(SIGS), r"Feature:IPv6DualStack\]", cluster="installed", nodes=3),
     # These restart daemons over SSH, read the node's journal or files, or enter the mount namespace of its process 1.
-    "host-access": r"GenericPersistentVolume When kubelet restarts|deleted while kubelet is down|Feature:NodeLogQuery\]"
-    "|Mount propagation should propagate|should remount stale subpath bind mount"
-    "|RuntimeClass should run a Pod requesting a RuntimeClass with",
+    "host-access": Part(
+        others(SIGS),
+        r"GenericPersistentVolume When kubelet restarts|deleted while kubelet is down|Feature:NodeLogQuery\]"
+        "|Mount propagation should propagate|should remount stale subpath bind mount"
+        "|RuntimeClass should run a Pod requesting a RuntimeClass with",
+        cluster="installed",
+        nodes=3,
+        procs=1,
+    ),
+    "emulated": Part(others(SIGS), cluster="emulated", nodes=1, procs=3),
 }
 DEFAULT = ("parallel", "serial")
-CONFORMANCE = (*DEFAULT, "installed-parallel", "installed-serial")
-# These run on hosts with systemd and the packages, and the others on a local cluster.
-INSTALLED = ("installed-parallel", "installed-serial", "dual-stack", "host-access", "emulated")
 CAUSES = ("outside", "provider", "kernel", "machine", "runner", "image", "difference", "missing", "bug")
 
 
-def selection(part: str, focus: str | None) -> list[str]:
+def selection(part: Part, focus: str | None) -> list[str]:
     """Ginkgo's options for the specs of a part."""
-    options = [f"--label-filter={PARTS.get(part, '')}"]
-    if pattern := focus or NAMED_SPECS.get(part):
+    options = [f"--label-filter={part.labels}"]
+    if pattern := focus or part.names:
         options.append(f"--focus={pattern}")
-    elif part not in (*CONFORMANCE, "emulated"):
-        options += [f"--skip={each}" for each in NAMED_SPECS.values()]
+    elif not part.is_conformance and part.cluster != "emulated":
+        options += [f"--skip={other.names}" for other in PARTS.values() if other.names]
     return options
-
-
-def node_count(part: str) -> int:
-    """Of the nodes that run pods."""
-    return {"three-zones": 6, "emulated": 1}.get(part, 3 if part in INSTALLED else 2)
 
 
 @dataclass(frozen=True)
@@ -81,6 +102,8 @@ class Exclusion:
     reason: str
     # Whether the pattern is for the message with which a spec skips itself, and not for its name.
     is_skip: bool = False
+    # For such a message: a pattern for the names of the specs that give it, so that they can be sampled.
+    names: str = ""
 
 
 def parse_exclusions(text: str) -> list[Exclusion]:
@@ -89,7 +112,7 @@ def parse_exclusions(text: str) -> list[Exclusion]:
         if group["cause"] not in CAUSES:
             raise ValueError(f"exclusion {group['reason']!r}: cause must be one of {', '.join(CAUSES)}")
     return [
-        Exclusion(pattern, group["cause"], group["reason"], key == "skips")
+        Exclusion(pattern, group["cause"], group["reason"], key == "skips", group.get("names", ""))
         for group in groups
         for key in ("specs", "skips")
         for pattern in group.get(key, [])
@@ -100,15 +123,19 @@ def is_excluded(name: str, exclusions: list[Exclusion]) -> bool:
     return any(re.search(each.pattern, name) for each in exclusions if not each.is_skip)
 
 
-def kernel_sample(names: set[str], exclusions: list[Exclusion], size: int, seed: int) -> set[str]:
-    """Up to `size` specs for each pattern with the cause `kernel`, of those that nothing else excludes."""
-    others = [each for each in exclusions if each.cause != "kernel"]
-    candidates = sorted(name for name in names if not is_excluded(name, others))
+def kernel_sample(names: set[str], exclusions: list[Exclusion], size: int, seed: int) -> tuple[set[str], set[str]]:
+    """Splits the specs that only the cause `kernel` excludes: up to `size` for each pattern, and the rest."""
+    other_causes = [each for each in exclusions if each.cause != "kernel"]
+    candidates = sorted(name for name in names if not is_excluded(name, other_causes))
     random.Random(seed).shuffle(candidates)
     sample: set[str] = set()
+    rest: set[str] = set()
     for exclusion in exclusions:
-        sample.update([name for name in candidates if is_excluded(name, [exclusion])][:size])
-    return sample
+        pattern = exclusion.names if exclusion.is_skip else exclusion.pattern
+        matches = [name for name in candidates if pattern and re.search(pattern, name)]
+        sample.update(matches[:size])
+        rest.update(matches[size:])
+    return sample, rest - sample
 
 
 @dataclass(frozen=True)
