@@ -135,6 +135,16 @@ def go_program(name: str) -> Tool:
     return Tool(kubernetes_programs(f"./{name}").script, sources=f"{UPSTREAM_MODULE}/{name}/*", needs_go=True)
 
 
+def pinned_go_program(module: str, package: str) -> Tool:
+    """A third party's program, at the version in the go.mod of the directory `module`."""
+    return Tool(
+        f'CGO_ENABLED=0 go build -C "$REPOSITORY/{module}" -trimpath -o "$PWD/{package.rpartition("/")[2]}" '
+        f'-gcflags="{GO_COMPILER_FLAGS}" {package}',
+        sources=f"{module}/go.*",
+        needs_go=True,
+    )
+
+
 def release(commit: str) -> Tool:
     """The releases share a target directory, so that their dependencies are compiled once."""
     return Tool(f"""
@@ -176,12 +186,7 @@ TOOLS: dict[str, Tool] = {
         sources="integration-tests/kubeadm/go.*",
         needs_go=True,
     ),
-    "crictl": Tool(
-        'CGO_ENABLED=0 go build -C "$REPOSITORY/integration-tests/crictl" -trimpath -o "$PWD/crictl" '
-        f'-gcflags="{GO_COMPILER_FLAGS}" sigs.k8s.io/cri-tools/cmd/crictl',
-        sources="integration-tests/crictl/go.*",
-        needs_go=True,
-    ),
+    "crictl": pinned_go_program("integration-tests/crictl", "sigs.k8s.io/cri-tools/cmd/crictl"),
     # Without containerd, which the tests install from the air-gap bundle.
     "debian-13-host": root_file_system("systemd,systemd-sysv,dbus,iproute2,curl,gpgv,crun,rpm,dnf", "trixie"),
     "debian-arm64-vm": emulated_worker("arm64"),
@@ -227,12 +232,7 @@ TOOLS: dict[str, Tool] = {
         sources="kubelet/tests/grpc_go/*",
         needs_go=True,
     ),
-    "h2spec": Tool(
-        f'CGO_ENABLED=0 go build -C "$REPOSITORY/gateway/tests/h2spec" -trimpath -gcflags="{GO_COMPILER_FLAGS}" '
-        '-o "$PWD/h2spec" github.com/summerwind/h2spec/cmd/h2spec',
-        sources="gateway/tests/h2spec/go.*",
-        needs_go=True,
-    ),
+    "h2spec": pinned_go_program("gateway/tests/h2spec", "github.com/summerwind/h2spec/cmd/h2spec"),
     # Later versions need a newer Node.js than Debian 12 has.
     "javascript-client": npm("@kubernetes/client-node@1.3.0"),
     "k9s": conda("k9s=0.50.18"),
@@ -313,11 +313,8 @@ TOOLS: dict[str, Tool] = {
     "playwright": npm("playwright-core@1.61.0 axe-core@4.14.1"),
     "pods-client": go_program("podsclient"),
     # A version whose nftables rules ignore the destination address.
-    "portmap": Tool(
-        'CGO_ENABLED=0 go build -C "$REPOSITORY/integration-tests/portmap" -trimpath -o "$PWD/portmap" '
-        f'-gcflags="{GO_COMPILER_FLAGS}" github.com/containernetworking/plugins/plugins/meta/portmap',
-        sources="integration-tests/portmap/go.*",
-        needs_go=True,
+    "portmap": pinned_go_program(
+        "integration-tests/portmap", "github.com/containernetworking/plugins/plugins/meta/portmap"
     ),
     "prometheus": debian("prometheus"),
     # websocket-client has Debian 12's version, whose Origin header begins with http://.
