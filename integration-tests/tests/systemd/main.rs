@@ -124,6 +124,10 @@ fn kubectl(machine: &Machine, line: &str) -> String {
         "--kubeconfig=/var/lib/keelson/cluster/pki/admin.kubeconfig",
     ];
     let output = machine.try_run(words.into_iter().chain(line.split_whitespace()));
+    // Callers poll with it, so a failure is only logged.
+    if !output.status.success() {
+        eprintln!("kubectl {line}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    }
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 

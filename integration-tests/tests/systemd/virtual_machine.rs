@@ -83,14 +83,18 @@ impl VirtualMachine {
 
     /// Reboots, as after a kernel update.
     pub fn reboot(&mut self) {
-        self.run("systemctl reboot --no-block");
+        // The shutdown may stop the agent before it answers.
+        self.send("systemctl reboot --no-block");
         self.wait_for_boot();
+    }
+
+    fn send(&mut self, script: &str) {
+        writeln!(self.port.get_mut(), "{}", STANDARD.encode(script)).expect("write to the serial port");
     }
 
     /// Runs a script in the VM and returns whether it succeeded, and its output.
     pub fn try_run(&mut self, script: &str) -> (bool, String) {
-        let port = self.port.get_mut();
-        writeln!(port, "{}", STANDARD.encode(script)).expect("ask");
+        self.send(script);
         let line = self.line();
         let (output, status) = line.rsplit_once(' ').unwrap_or(("", &line));
         let output = STANDARD.decode(output.trim());
