@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::virtual_machine::VirtualMachine;
 use crate::{ADDRESS, build_dir, copy_binaries, copy_kubectl};
 
-/// One pod with limits and data, and one that exceeds its memory limit.
+/// A pod with limits and data.
 const PODS: &str = r#"
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -24,10 +24,13 @@ spec:
     resources: {limits: {memory: 64Mi, cpu: 500m}, requests: {memory: 32Mi, cpu: 100m}}
     volumeMounts: [{name: data, mountPath: /data}]
   volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
----
+"#;
+
+/// A pod that exceeds its memory limit.
+const GREEDY_POD: &str = r#"
 apiVersion: v1
 kind: Pod
-metadata: {name: greedy}
+metadata: {generateName: greedy-, labels: {app: greedy}}
 spec:
   restartPolicy: Never
   containers:
@@ -88,6 +91,26 @@ fn assert_daemons_are_protected(machine: &mut VirtualMachine) {
     }
 }
 
+/// containerd misses an OOM kill if systemd removes the cgroup first, so only one of the pods must have that reason.
+/// See <https://github.com/containerd/containerd/issues/8893>.
+fn assert_oom_kills_are_reported(machine: &mut VirtualMachine) {
+    const COUNT: usize = 6;
+    let pods = [GREEDY_POD; COUNT].join("---");
+    machine.run(&format!("kubectl create --validate=false -f - <<'END'\n{pods}\nEND"));
+    let fields = r#"{range .items[*]}{.status.phase} {..terminated.exitCode} {..terminated.reason}{"\n"}{end}"#;
+    let statuses = machine.until(
+        "the end of the greedy pods",
+        &format!(
+            "kubectl get pods -l app=greedy -o 'jsonpath={fields}' | tee /tmp/statuses
+            test $(grep -c '^Failed 137' /tmp/statuses) = {COUNT}"
+        ),
+    );
+    let noticed =
+        machine.run("journalctl --unit=containerd | grep TaskOOM | grep -oE '[0-9a-f]{64}' | sort -u | wc -l");
+    eprintln!("{statuses}\ncontainerd noticed {noticed} OOM kills");
+    assert!(statuses.contains("Failed 137 OOMKilled"), "{statuses}");
+}
+
 /// A one-node cluster with swap and the sample image.
 fn boot_cluster() -> VirtualMachine {
     let directory = tempfile::tempdir().expect("temporary folder");
@@ -137,11 +160,7 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
 
     eprintln!("--- one that takes too much memory ends as a whole, and its status says why");
     machine.run(&format!("kubectl apply --validate=false -f - <<'END'\n{PODS}\nEND"));
-    let reason = "jsonpath={.status.phase} {.status.containerStatuses[0].state.terminated.reason}";
-    machine.until(
-        "the greedy pod's end",
-        &format!("kubectl get pod greedy -o '{reason}' | grep -x 'Failed OOMKilled'"),
-    );
+    assert_oom_kills_are_reported(&mut machine);
 
     eprintln!("--- pods run within their limits, also after systemd has read its units again");
     let started = "kubectl wait --for=condition=Ready pod/web --timeout=60s";
@@ -169,7 +188,7 @@ fn a_node_on_cgroup_v2_has_systemd_hold_pods_to_their_limits() {
     machine.until("the new settings", RESIZED);
 
     eprintln!("--- a pod that is deleted leaves no slice");
-    machine.run("kubectl delete pod web greedy");
+    machine.run("kubectl delete pods --all");
     machine.until(
         "the slices' end",
         "! systemctl list-units --all --plain --no-legend 'kubepods*pod*' | grep .",
