@@ -167,6 +167,8 @@ def main() -> int:
     parser.add_argument("--cases", type=int, default=os.environ.get("KEELSON_CASES", 3), help="its specs per pattern")
     parser.add_argument("parts", nargs="*")
     arguments = parser.parse_args()
+    if arguments.cases < 1:
+        raise ValueError("CASES must be at least 1")
     names = [name for word in arguments.parts for name in word.split(",")]
     for name in names:
         if name not in specs.PARTS:
