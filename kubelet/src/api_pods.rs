@@ -106,6 +106,10 @@ impl ApiPodSource {
             self.pods.handle_deletion(pod);
         }
         self.checkpoint.retain::<Pod>(|key| cache.get(key).is_some());
+        // Until then, a running static pod and its mirror pod look like orphans.
+        if self.shutdown.run_until(self.mirrors.scanned()).await.is_none() {
+            return;
+        }
         tokio::join!(
             self.mirrors.run(self.cluster.as_ref(), &self.metrics, stop.clone()),
             self.collector.run(stop)

@@ -46,7 +46,7 @@ use daemon::health::PlanLog;
 use daemon::http::AdminServer;
 use daemon::tls::ClientTls;
 use daemon::{Shutdown, tasks};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -161,6 +161,9 @@ async fn serve_until(
         kubelet.start_static_pods(&deps, &pods);
         // The API server may be one of the static pods.
         daemon::notify::ready(&shutdown);
+    } else {
+        // Garbage collection waits until the static pods are known.
+        deps.mirrors.set_static_pods(BTreeMap::new());
     }
     let api_pods = ApiPodSource {
         client: kubelet.client.clone(),

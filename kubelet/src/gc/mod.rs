@@ -151,6 +151,22 @@ impl GarbageCollector {
         (id.to_owned(), Box::pin(work(self.targets.clone())))
     }
 
+    /// Removes a part of a deleted pod, unless it is a static pod that returns while the removal waits for its turn.
+    fn pod_removal<F>(&self, part: &str, uid: String, work: impl FnOnce(Arc<GcTargets>) -> F) -> Removal
+    where
+        F: Future<Output = anyhow::Result<()>> + Send + 'static,
+    {
+        let (id, work) = self.removal(&format!("the {part} of pod {uid}"), work);
+        let pods = self.pods.clone();
+        let unless_returned = async move {
+            if pods.uids().contains(&uid) {
+                return Ok(());
+            }
+            work.await
+        };
+        (id, Box::pin(unless_returned))
+    }
+
     /// Removes a dead container, and its log first, which could not be found afterwards.
     fn container_removal(&self, container: &cri::Container) -> Removal {
         let owned = container.clone();
@@ -220,9 +236,11 @@ impl GarbageCollector {
                     .filter(|container| container.pod_sandbox_id == id)
                     .cloned(),
             );
-            removals.push(self.removal(&sandbox.id, |targets| async move {
-                Ok(remove_orphan(&id, &inside, &targets).await?)
-            }));
+            removals.push(
+                self.pod_removal(&format!("sandbox {id}"), uid.clone(), |targets| async move {
+                    Ok(remove_orphan(&id, &inside, &targets).await?)
+                }),
+            );
         }
         if !removals.is_empty() {
             failures.record(self.remove_all(std::mem::take(&mut removals)).await.into_result());
@@ -240,7 +258,7 @@ impl GarbageCollector {
         targets.pinning.retain_pods(keeps);
         let is_gone = |uid: &String| !active_uids.contains(uid) && !keeps(uid);
         for uid in BTreeSet::from_iter(targets.claims.pods()).into_iter().filter(is_gone) {
-            removals.push(self.removal(&format!("the claims of pod {uid}"), |targets| async move {
+            removals.push(self.pod_removal("claims", uid.clone(), |targets| async move {
                 // Its driver may be gone; the next round retries.
                 if let Err(error) = targets.claims.release(&uid).await {
                     tracing::debug!(%error, uid, "cannot unprepare the claims of a deleted pod");
@@ -249,20 +267,13 @@ impl GarbageCollector {
             }));
         }
         for uid in directories.into_iter().filter(is_gone) {
-            removals.push(
-                self.removal(&format!("the volumes of pod {uid}"), |targets| async move {
-                    Ok(targets.volumes.tear_down(&uid).await?)
-                }),
-            );
+            removals.push(self.pod_removal("volumes", uid.clone(), |targets| async move {
+                Ok(targets.volumes.tear_down(&uid).await?)
+            }));
         }
         for (uid, path) in cgroups.into_iter().filter(|(uid, _)| is_gone(uid)) {
             tracing::info!(uid, "removing the cgroup of a deleted pod");
-            let pods = pods.clone();
-            removals.push(self.removal(&format!("the cgroup of pod {uid}"), |targets| async move {
-                // A static pod may have returned while this waited for its turn, and would be killed.
-                if pods.uids().contains(&uid) {
-                    return Ok(());
-                }
+            removals.push(self.pod_removal("cgroup", uid, |targets| async move {
                 Ok(tokio::task::spawn_blocking(move || targets.cgroups.remove(&path)).await??)
             }));
         }

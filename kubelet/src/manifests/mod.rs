@@ -57,7 +57,7 @@ impl StaticPodSource {
             node: node.to_owned(),
             files: BTreeMap::new(),
             failure_log: FailureLog::new(
-                "read static pod manifests; pods that already run are not affected",
+                "read static pod manifests; a file's last valid version is kept only until the kubelet restarts",
                 "fix the file named in the error",
             ),
             chosen: BTreeMap::new(),
