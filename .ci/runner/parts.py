@@ -128,7 +128,7 @@ FULL: dict[str, Part] = {
         PLATFORMS,
         (
             *("debian-host", "debian-13-host", "debian-selinux-vm", "debian-arm64-vm"),
-            *("arm64-toolchain", "containerd-2", "old-kubectl"),
+            *("arm64-toolchain", "containerd-2", "old-kubectl", "release-d361a4c"),
         ),
         packages="platforms",
         ignored=True,
@@ -195,7 +195,7 @@ SKIPPABLE: dict[str, str] = {
     "python-clients": "test(=clients_work_unchanged) | test(=k9s_works_unchanged)",
     "release-2812775": "test(release_2812775_)",
     "release-65358c8": "test(release_65358c8_)",
-    "release-d361a4c": any_of(UPGRADE, LIFECYCLE),
+    "release-d361a4c": any_of(UPGRADE, LIFECYCLE, f"{PLATFORMS} & test(::previous_release_)"),
     "release-f2230b6": "test(release_f2230b6_)",
     "s3-client": any_of("binary(=systemd) & test(/^volume_backup::/)", LIFECYCLE),
     "s3-server": any_of(

@@ -14,6 +14,11 @@ pub const START_SSHD: &str = "dpkg --install /keelson/ssh/*.deb >/dev/null 2>&1;
 
 /// Downloads the SSH packages that the hosts lack.
 pub fn fetch_ssh(directory: &Path) {
+    fetch_packages(directory, &["openssh-server"]);
+}
+
+/// Downloads packages, with the dependencies that the hosts lack.
+pub fn fetch_packages(directory: &Path, packages: &[&str]) {
     std::fs::create_dir(directory).expect("make a folder");
     let status = machine::root().join("var/lib/dpkg/status");
     let mut fetch = Command::new("apt-get");
@@ -24,8 +29,8 @@ pub fn fetch_ssh(directory: &Path) {
         // Tests that run at the same time read the same status file.
         "--option=Debug::NoLocking=true",
         "--no-install-recommends",
-        "openssh-server",
     ]);
+    fetch.args(packages);
     fetch.arg(format!("--option=Dir::State::status={}", status.display()));
     host(fetch.arg(format!("--option=Dir::Cache::archives={}", directory.display())));
 }
@@ -37,7 +42,13 @@ pub fn two_machines([first, second]: [(&str, &str); 2]) -> (MarkedBuilds, Machin
     let boot = |label| Machine::boot(label, &[(versions.directory.path(), "/keelson")]);
     let (one, two) = (boot(first.0), boot(second.0));
     Machine::connect([(&one, first.1), (&two, second.1)]);
-    for machine in [&one, &two] {
+    allow_ssh(&one, &two);
+    (versions, one, two)
+}
+
+/// Lets root log in from the first host to the second.
+pub fn allow_ssh(one: &Machine, two: &Machine) {
+    for machine in [one, two] {
         machine.run(["sh", "-c", START_SSHD]);
     }
     let keygen = "ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519; echo 'StrictHostKeyChecking accept-new' > /root/.ssh/config";
@@ -46,7 +57,6 @@ pub fn two_machines([first, second]: [(&str, &str); 2]) -> (MarkedBuilds, Machin
         "/root/.ssh/authorized_keys",
         one.run(["cat", "/root/.ssh/id_ed25519.pub"]).as_bytes(),
     );
-    (versions, one, two)
 }
 
 #[test]

@@ -9,6 +9,7 @@ use crate::{ADDRESS, traffic};
 
 /// Serves `/keelson` of the first host.
 pub const SERVER: &str = "http://192.0.2.1:8000";
+pub const START_SERVER: &str = "systemd-run --quiet --service-type=forking /keelson/busybox httpd -p 8000 -h /keelson";
 
 const MAKE_KEYS: &str = r#"
 export GNUPGHOME=$PWD/gnupg
@@ -67,7 +68,7 @@ impl Releases {
             &machine,
             &format!(
             "ip link set lo up; ip address add {ADDRESS}/24 dev tap0; ip link set tap0 up; : > /etc/apt/sources.list
-            systemd-run --quiet --service-type=forking /keelson/busybox httpd -p 8000 -h /keelson"
+            {START_SERVER}"
         ),
         );
         machine

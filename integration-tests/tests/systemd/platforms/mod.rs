@@ -3,3 +3,4 @@
 mod distributions;
 mod emulated;
 mod fixture;
+mod published;
