@@ -345,6 +345,10 @@ fn level(root: &FieldCursor<'_>, errors: &mut ErrorList) {
                 .for_each(|level| level.forbidden(errors, ""));
         }
     }
+    // Upstream reports this even where `limited` is forbidden.
+    if kind.str() != "Limited" && limited.exists() {
+        limited.get("limitResponse").require(errors, &["type"]);
+    }
     let mut bare = spec.value.clone();
     if let Some(bare) = bare.as_object_mut() {
         bare.remove("exempt");

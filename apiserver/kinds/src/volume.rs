@@ -163,12 +163,13 @@ pub(crate) fn inline_spec(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
             "may not specify volumeMode other than Filesystem in the context of inline volumes",
         );
     }
-    // A forbidden field's value is not validated.
+    // Upstream validates neither a forbidden field's value nor the attributes class.
     let mut allowed = spec.value.clone();
     for name in [
         "nodeAffinity",
         "persistentVolumeReclaimPolicy",
         "storageClassName",
+        "volumeAttributesClassName",
         "volumeMode",
     ] {
         remove(&mut allowed, name);

@@ -45,6 +45,15 @@ pub fn validate(crd: &Value, old: Option<&Value>) -> ErrorList {
             &mut errors,
             "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead",
         );
+        let conversion = spec.get("conversion");
+        let strategy = conversion.get("strategy");
+        if conversion.exists() && strategy.str() != "None" {
+            strategy.invalid_as(
+                &mut errors,
+                strategy.str(),
+                "must be None if spec.preserveUnknownFields is true",
+            );
+        }
     }
     errors
 }
