@@ -77,13 +77,19 @@ enum SchemaDocument {
 }
 
 impl SchemaDocument {
-    /// `text` is `document` as JSON.
-    fn new(document: &Value, text: &str) -> Self {
-        match serde_json::from_str::<Value>(text) {
-            Ok(parsed) if parsed == *document => Self::Text(text.into()),
-            _ => Self::Tree(document.clone()),
+    fn new(schema: SerializedSchema) -> Self {
+        match serde_json::from_str::<Value>(&schema.json) {
+            Ok(parsed) if parsed == schema.document => Self::Text(schema.json.as_str().into()),
+            _ => Self::Tree(schema.document),
         }
     }
+}
+
+/// The `openAPIV3Schema` that [`split_schemas`] took from a version.
+pub struct SerializedSchema {
+    document: Value,
+    json: String,
+    fingerprint: u64,
 }
 
 struct CompiledSchema {
@@ -122,6 +128,12 @@ pub struct CrdNames {
 impl CompiledCrd {
     /// Parses a CRD, using its accepted names. `None` if it has no storage version.
     pub fn read(crd: &Value) -> Option<Self> {
+        let (summary, schemas) = split_schemas(crd.clone());
+        Self::from_parts(&summary, schemas)
+    }
+
+    /// Like [`Self::read`], for the result of [`split_schemas`].
+    pub fn from_parts(crd: &Value, schemas: Vec<SerializedSchema>) -> Option<Self> {
         let spec = crd.get("spec")?;
         let names = crd
             .at("/status/acceptedNames")
@@ -133,7 +145,8 @@ impl CompiledCrd {
         let storage = list.iter().position(|version| flag(version, "/storage"))?;
         let versions = list
             .iter()
-            .map(|version| CrdVersion::read(version, deprecation(version, list, &group, &kind)))
+            .zip(schemas)
+            .map(|(version, schema)| CrdVersion::read(version, schema, deprecation(version, list, &group, &kind)))
             .collect();
         Some(Self {
             name: text(crd, "/metadata/name"),
@@ -244,10 +257,9 @@ impl CrdVersion {
         &self.compiled().rules
     }
 
-    fn read(version: &Value, warning: Option<String>) -> Self {
+    fn read(version: &Value, schema: SerializedSchema, warning: Option<String>) -> Self {
         let text = |pointer: &str| version.at(pointer).and_then(Value::as_str).unwrap_or("");
         let name = text("/name").to_owned();
-        let document = version.at("/schema/openAPIV3Schema").unwrap_or(&Value::Null);
         let scale = version.at("/subresources/scale").map(|_| ScalePaths {
             spec_replicas: pointer(text("/subresources/scale/specReplicasPath")),
             status_replicas: pointer(text("/subresources/scale/statusReplicasPath")),
@@ -255,12 +267,11 @@ impl CrdVersion {
                 .filter(|path| !path.is_empty())
                 .map(pointer),
         });
-        let document_text = document.to_string();
         let selectable = list(version, "/selectableFields").iter();
         Self {
             served: flag(version, "/served"),
-            fingerprint: fingerprint(&document_text),
-            document: SchemaDocument::new(document, &document_text),
+            fingerprint: schema.fingerprint,
+            document: SchemaDocument::new(schema),
             compiled: OnceLock::new(),
             warning,
             status: version.at("/subresources/status").is_some(),
@@ -383,16 +394,23 @@ fn flag(value: &Value, pointer: &str) -> bool {
     value.at(pointer).and_then(Value::as_bool).unwrap_or(false)
 }
 
-/// The CRD without most of its size: its schemas are replaced by their fingerprints, and it has no managed fields.
-pub fn summary(mut crd: Value) -> Value {
+/// Returns a summary of the CRD, and a schema for each version. The summary is small: it has fingerprints in place of
+/// the schemas, and no managed fields.
+pub fn split_schemas(mut crd: Value) -> (Value, Vec<SerializedSchema>) {
     let versions = crd.at_mut("/spec/versions").and_then(Value::as_array_mut);
-    for schema in versions
-        .into_iter()
-        .flatten()
-        .filter_map(|version| version.get_mut("schema"))
-    {
-        *schema = fingerprint(&schema.to_string()).into();
-    }
+    let schemas = versions.into_iter().flatten().map(take_schema).collect();
     types::meta::metadata_mut(&mut crd).remove("managedFields");
-    crd
+    (crd, schemas)
+}
+
+fn take_schema(version: &mut Value) -> SerializedSchema {
+    let mut absent = Value::Null;
+    let field = version.at_mut("/schema/openAPIV3Schema").unwrap_or(&mut absent);
+    let json = field.to_string();
+    let fingerprint = fingerprint(&json);
+    SerializedSchema {
+        document: std::mem::replace(field, fingerprint.into()),
+        json,
+        fingerprint,
+    }
 }

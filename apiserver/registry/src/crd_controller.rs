@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::{At, Error};
 use async_trait::async_trait;
 use daemon::Shutdown;
-use extensions::definition::{CompiledCrd, condition, summary};
+use extensions::definition::{CompiledCrd, SerializedSchema, condition, split_schemas};
 use extensions::status;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -30,7 +30,7 @@ const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A stored CRD and the kinds built from it.
 struct CachedCrd {
     entry: Arc<StoreEntry>,
-    /// Its [`summary`].
+    /// Its summary, from [`split_schemas`].
     value: Value,
     parsed: Option<ParsedCrd>,
 }
@@ -118,7 +118,7 @@ impl CrdController {
                 return;
             }
         };
-        let value = summary(whole.clone());
+        let (value, schemas) = split_schemas(whole);
         let before = before.and_then(|before| Some((before.value, before.parsed?)));
         let (served, retired) = match before {
             Some((old, served)) if serves_same_kinds(&old, &value) => {
@@ -126,11 +126,11 @@ impl CrdController {
                     (Some(served), None)
                 } else {
                     // Keep watches open until the last object is deleted.
-                    (parse_crd(&whole, served.definition.retired.clone()), None)
+                    (parse_crd(&value, schemas, served.definition.retired.clone()), None)
                 }
             }
             before => (
-                parse_crd(&whole, CancellationToken::new()),
+                parse_crd(&value, schemas, CancellationToken::new()),
                 before.map(|(_, served)| served.definition.retired.clone()),
             ),
         };
@@ -208,12 +208,12 @@ impl CrdController {
                 return;
             }
         };
-        let summary = summary(settled.clone());
+        let (summary, schemas) = split_schemas(settled);
         if let Some(crd) = self.crds.get_mut(key) {
             let same = serves_same_kinds(&crd.value, &summary);
             let before = match same {
                 true => None,
-                false => std::mem::replace(&mut crd.parsed, parse_crd(&settled, CancellationToken::new())),
+                false => std::mem::replace(&mut crd.parsed, parse_crd(&summary, schemas, CancellationToken::new())),
             };
             self.update_catalog(Vec::new());
             if let Some(before) = before {
@@ -267,11 +267,11 @@ fn serves_same_kinds(old: &Value, new: &Value) -> bool {
 }
 
 /// Builds the kinds of an established CRD.
-fn parse_crd(crd: &Value, retired: CancellationToken) -> Option<ParsedCrd> {
+fn parse_crd(crd: &Value, schemas: Vec<SerializedSchema>, retired: CancellationToken) -> Option<ParsedCrd> {
     if condition(crd, "Established") != Some("True") {
         return None;
     }
-    let mut definition = CompiledCrd::read(crd)?;
+    let mut definition = CompiledCrd::from_parts(crd, schemas)?;
     definition.retired = retired;
     let definition = Arc::new(definition);
     let kinds = crd_kinds::served_kinds(&definition);
