@@ -154,7 +154,7 @@ impl Registry {
                 user: user.clone(),
                 attributes,
                 kind: kind.clone(),
-                reserved: Arc::default(),
+                memory: Arc::default(),
                 _sealed: super::Sealed,
             };
             match self

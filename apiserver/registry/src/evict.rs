@@ -119,7 +119,7 @@ impl Registry {
             user: access.user.clone(),
             attributes,
             kind: kind.clone(),
-            reserved: access.reserved.clone(),
+            memory: access.memory.clone(),
             _sealed: super::Sealed,
         };
         let labels = meta::labels(pod);

@@ -4,7 +4,6 @@
 //! Kind-specific behaviour lives in its [`strategy::Strategy`]. This crate is independent of HTTP and gRPC.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use access::audit;
@@ -81,8 +80,7 @@ pub struct AuthorizedRequest {
     pub user: Arc<UserInfo>,
     pub attributes: RequestAttributes,
     pub kind: Arc<ServedResource>,
-    /// Bytes of the memory budget held by the request.
-    reserved: Arc<AtomicUsize>,
+    memory: Arc<memory::RequestMemory>,
     _sealed: Sealed,
 }
 
@@ -223,7 +221,7 @@ impl Registry {
             user,
             attributes,
             kind,
-            reserved: Arc::default(),
+            memory: Arc::default(),
             _sealed: Sealed,
         })
     }

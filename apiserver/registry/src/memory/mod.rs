@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use api::Error;
+use parking_lot::Mutex;
 use serde_json::Value;
-use store::{ReadAt, StoreEntry};
+use store::{ReadAt, Revision, StoreEntry};
 use tokio::sync::OwnedSemaphorePermit;
 use types::access::UserInfo;
 use types::errors::store_error;
@@ -54,7 +55,7 @@ impl MemoryBudget {
     async fn reserve(&self, access: &AuthorizedRequest, bytes: usize) -> Result<Option<MemoryReservation>, Error> {
         let (bytes, held) = (
             bytes.min(self.large.capacity()),
-            access.reserved.load(Ordering::Relaxed),
+            access.memory.reserved.load(Ordering::Relaxed),
         );
         if bytes <= held.max(UNMETERED_BYTES) {
             return Ok(None);
@@ -69,11 +70,11 @@ impl MemoryBudget {
             _ => pool.try_take(bytes - held),
         };
         let permit = permit.ok_or_else(memory_exhausted_error)?;
-        access.reserved.fetch_add(bytes - held, Ordering::Relaxed);
+        access.memory.reserved.fetch_add(bytes - held, Ordering::Relaxed);
         Ok(Some(MemoryReservation {
             _permit: permit,
             bytes: bytes - held,
-            total: access.reserved.clone(),
+            request: access.memory.clone(),
         }))
     }
 
@@ -91,16 +92,50 @@ impl MemoryBudget {
     }
 }
 
+/// One request's use of the budget.
+#[derive(Default)]
+pub(crate) struct RequestMemory {
+    /// In bytes.
+    reserved: AtomicUsize,
+    last_estimate: Mutex<Option<EntryEstimate>>,
+}
+
+struct EntryEstimate {
+    key: Arc<str>,
+    revision: Revision,
+    bytes: usize,
+}
+
+impl RequestMemory {
+    /// A large update and an eviction both reserve twice for the same entry, but scan it only once.
+    fn estimate(&self, key: &Arc<str>, revision: Revision, scan: impl FnOnce() -> usize) -> usize {
+        let mut last = self.last_estimate.lock();
+        if let Some(last) = last
+            .as_ref()
+            .filter(|last| last.revision == revision && last.key == *key)
+        {
+            return last.bytes;
+        }
+        let bytes = scan();
+        *last = Some(EntryEstimate {
+            key: key.clone(),
+            revision,
+            bytes,
+        });
+        bytes
+    }
+}
+
 /// Memory that is reserved until this is dropped.
 pub struct MemoryReservation {
     _permit: OwnedSemaphorePermit,
     bytes: usize,
-    total: Arc<AtomicUsize>,
+    request: Arc<RequestMemory>,
 }
 
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.request.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -165,7 +200,7 @@ impl Registry {
         new: &Value,
         old: Option<&Value>,
     ) -> Result<(), Error> {
-        if access.reserved.load(Ordering::Relaxed) <= MEDIUM_WRITE_BYTES {
+        if access.memory.reserved.load(Ordering::Relaxed) <= MEDIUM_WRITE_BYTES {
             return Ok(());
         }
         let bytes = estimate::of_value(new);
@@ -177,7 +212,9 @@ impl Registry {
 }
 
 fn estimate_entry(access: &AuthorizedRequest, entry: &StoreEntry) -> usize {
-    MemoryEstimate::of_message(access.kind.message(), &entry.value).counted
+    access.memory.estimate(&entry.key, entry.revision, || {
+        MemoryEstimate::of_message(access.kind.message(), &entry.value).counted
+    })
 }
 
 /// The tenant that a request counts against. All service accounts of a namespace share one, since a tenant can create
@@ -191,4 +228,19 @@ fn tenant(user: &UserInfo) -> &str {
 
 fn memory_exhausted_error() -> Error {
     Error::too_many_requests("the server's memory for large requests is in use; try again later", 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_is_scanned_again_only_for_another_key_or_revision() {
+        let memory = RequestMemory::default();
+        for (key, revision, scanned, expected) in
+            [("a", 1, 10, 10), ("a", 1, 20, 10), ("a", 2, 30, 30), ("b", 2, 40, 40)]
+        {
+            assert_eq!(memory.estimate(&key.into(), revision, || scanned), expected);
+        }
+    }
 }
