@@ -318,36 +318,23 @@ fn level(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let limited = spec.get("limited");
     let exempt = spec.get("exempt");
     if (name.str() == "exempt") != (kind.str() == "Exempt") {
-        kind.invalid(errors, "type must be 'Exempt' if and only if name is 'exempt'");
+        kind.invalid(errors, "must be 'Exempt' if and only if `name` is 'exempt'");
     }
     match kind.str() {
-        "Exempt" => {
-            if limited.exists() {
-                limited.forbidden(errors, "must be nil if the type is not Limited");
-            }
-            shares(&exempt, errors);
-        }
-        "Limited" => {
-            if exempt.exists() {
-                exempt.forbidden(errors, "must be nil if the type is Limited");
-            }
-            if limited.exists() {
-                limits(&limited, errors);
-            } else {
-                limited.required(errors, "must not be empty when type is Limited");
-            }
-        }
-        _ => {
-            kind.required_one_of(errors, &["Exempt", "Limited"]);
-            [limited, exempt]
-                .iter()
-                .filter(|level| level.exists())
-                .for_each(|level| level.forbidden(errors, ""));
-        }
+        "Exempt" => shares(&exempt, errors),
+        "Limited" if limited.exists() => limits(&limited, errors),
+        "Limited" => {}
+        _ => kind.required_one_of(errors, &["Exempt", "Limited"]),
     }
-    // Upstream reports this even where `limited` is forbidden.
-    if kind.str() != "Limited" && limited.exists() {
-        limited.get("limitResponse").require(errors, &["type"]);
+    union_member(&limited, kind.str() == "Limited", errors);
+    // Upstream checks these even where `limited` is forbidden.
+    if limited.exists() {
+        let response = limited.get("limitResponse");
+        response.require(errors, &["type"]);
+        union_member(&response.get("queuing"), response.get("type").str() == "Queue", errors);
+    }
+    if kind.str() != "Exempt" && exempt.exists() {
+        exempt.forbidden(errors, "");
     }
     let mut bare = spec.value.clone();
     if let Some(bare) = bare.as_object_mut() {
@@ -364,6 +351,15 @@ fn level(root: &FieldCursor<'_>, errors: &mut ErrorList) {
         spec.invalid(errors, "spec of 'catch-all' must equal the fixed value");
     }
     status(root, errors);
+}
+
+/// A field that is set if and only if `type` selects it.
+fn union_member(field: &FieldCursor<'_>, is_selected: bool, errors: &mut ErrorList) {
+    if is_selected && !field.exists() {
+        field.required(errors, "");
+    } else if !is_selected && field.exists() {
+        field.forbidden(errors, "");
+    }
 }
 
 fn not_negative(field: &FieldCursor<'_>, detail: &str, errors: &mut ErrorList) {
@@ -392,20 +388,9 @@ fn limits(limited: &FieldCursor<'_>, errors: &mut ErrorList) {
     let kind = response.get("type");
     let queuing = response.get("queuing");
     match kind.str() {
-        "Reject" if queuing.exists() => {
-            queuing.forbidden(errors, "must be nil if limited.limitResponse.type is not Limited");
-        }
-        "Reject" => {}
-        "Queue" if !queuing.exists() => {
-            queuing.required(errors, "must not be empty if limited.limitResponse.type is Limited");
-        }
-        "Queue" => queues(&queuing, errors),
-        _ => {
-            kind.required_one_of(errors, &["Queue", "Reject"]);
-            if queuing.exists() {
-                queuing.forbidden(errors, "");
-            }
-        }
+        "Queue" if queuing.exists() => queues(&queuing, errors),
+        "" | "Queue" | "Reject" => {}
+        _ => kind.not_supported(errors, &["Queue", "Reject"]),
     }
     lendable(limited, errors);
     let borrowing = limited.get("borrowingLimitPercent");

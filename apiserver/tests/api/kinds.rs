@@ -84,7 +84,7 @@ async fn validation_errors_have_messages_and_causes() {
         (
             "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations".into(),
             named("l", json!({"spec": {"type": "Limited"}})),
-            "PriorityLevelConfiguration.flowcontrol.apiserver.k8s.io \"l\" is invalid: spec.limited: Required value: must not be empty when type is Limited",
+            "PriorityLevelConfiguration.flowcontrol.apiserver.k8s.io \"l\" is invalid: spec.limited: Required value",
         ),
         (
             "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims".into(),
