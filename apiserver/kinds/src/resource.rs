@@ -156,7 +156,7 @@ fn claim(devices: &FieldCursor<'_>, errors: &mut ErrorList) {
     if check_max_items(&all, MAX_ITEMS, errors) {
         let mut budget = CompileBudget::default();
         all.items().for_each(|one| request(&one, &mut budget, errors));
-        unique(&all, errors);
+        all.no_duplicate_keys(errors, "name");
     }
     let constraints = devices.get("constraints");
     if check_max_items(&constraints, MAX_ITEMS, errors) {
@@ -185,17 +185,6 @@ fn requests(devices: &Value) -> Requests<'_> {
         .collect()
 }
 
-/// Reports duplicate names.
-pub(crate) fn unique(list: &FieldCursor<'_>, errors: &mut ErrorList) {
-    let mut seen = std::collections::HashSet::new();
-    for item in list.items() {
-        let name = text(item.value, "/name");
-        if !seen.insert(name.to_owned()) {
-            item.duplicate_of(errors, name, "");
-        }
-    }
-}
-
 fn request(request: &FieldCursor<'_>, budget: &mut CompileBudget, errors: &mut ErrorList) {
     const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
     request.get("name").check(errors, names::dns1123_label);
@@ -213,7 +202,7 @@ fn request(request: &FieldCursor<'_>, budget: &mut CompileBudget, errors: &mut E
                 one.get("name").check(errors, names::dns1123_label);
                 exact_request(&one, budget, errors);
             }
-            unique(&alternatives, errors);
+            alternatives.no_duplicate_keys(errors, "name");
         }
     }
 }

@@ -10,7 +10,7 @@ use types::table::{self, TableColumn};
 
 use super::common::parse_quantity;
 use super::pod::placement::node_selector;
-use super::resource::{attribute_name, binding_conditions, check_max_items, effect, pool_name, unique};
+use super::resource::{attribute_name, binding_conditions, check_max_items, effect, pool_name};
 use super::volume_source::driver_name;
 
 /// Maximum devices per slice; lower if they have taints or consume counters.
@@ -116,14 +116,14 @@ fn validate(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     if check_max_items(&devices, max_items, errors) {
         let own_nodes = spec.get("perDeviceNodeSelection").bool();
         devices.items().for_each(|one| device(&one, own_nodes, errors));
-        unique(&devices, errors);
+        devices.no_duplicate_keys(errors, "name");
     }
     if check_max_items(&counters, COUNTER_SETS, errors) {
         for set in counters.items() {
             set.get("name").required_check(errors, names::dns1123_label);
             counter_names(&set.get("counters"), errors);
         }
-        unique(&counters, errors);
+        counters.no_duplicate_keys(errors, "name");
     }
 }
 
