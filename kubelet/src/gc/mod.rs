@@ -152,11 +152,11 @@ impl GarbageCollector {
     }
 
     /// Removes a part of a deleted pod, unless it is a static pod that returns while the removal waits for its turn.
-    fn pod_removal<F>(&self, part: &str, uid: String, work: impl FnOnce(Arc<GcTargets>) -> F) -> Removal
+    fn pod_removal<F>(&self, id: &str, uid: String, work: impl FnOnce(Arc<GcTargets>) -> F) -> Removal
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
-        let (id, work) = self.removal(&format!("the {part} of pod {uid}"), work);
+        let (id, work) = self.removal(id, work);
         let pods = self.pods.clone();
         let unless_returned = async move {
             if pods.uids().contains(&uid) {
@@ -236,11 +236,9 @@ impl GarbageCollector {
                     .filter(|container| container.pod_sandbox_id == id)
                     .cloned(),
             );
-            removals.push(
-                self.pod_removal(&format!("sandbox {id}"), uid.clone(), |targets| async move {
-                    Ok(remove_orphan(&id, &inside, &targets).await?)
-                }),
-            );
+            removals.push(self.pod_removal(&sandbox.id, uid.clone(), |targets| async move {
+                Ok(remove_orphan(&id, &inside, &targets).await?)
+            }));
         }
         if !removals.is_empty() {
             failures.record(self.remove_all(std::mem::take(&mut removals)).await.into_result());
@@ -258,7 +256,8 @@ impl GarbageCollector {
         targets.pinning.retain_pods(keeps);
         let is_gone = |uid: &String| !active_uids.contains(uid) && !keeps(uid);
         for uid in BTreeSet::from_iter(targets.claims.pods()).into_iter().filter(is_gone) {
-            removals.push(self.pod_removal("claims", uid.clone(), |targets| async move {
+            let id = format!("the claims of pod {uid}");
+            removals.push(self.pod_removal(&id, uid.clone(), |targets| async move {
                 // Its driver may be gone; the next round retries.
                 if let Err(error) = targets.claims.release(&uid).await {
                     tracing::debug!(%error, uid, "cannot unprepare the claims of a deleted pod");
@@ -267,13 +266,15 @@ impl GarbageCollector {
             }));
         }
         for uid in directories.into_iter().filter(is_gone) {
-            removals.push(self.pod_removal("volumes", uid.clone(), |targets| async move {
+            let id = format!("the volumes of pod {uid}");
+            removals.push(self.pod_removal(&id, uid.clone(), |targets| async move {
                 Ok(targets.volumes.tear_down(&uid).await?)
             }));
         }
         for (uid, path) in cgroups.into_iter().filter(|(uid, _)| is_gone(uid)) {
             tracing::info!(uid, "removing the cgroup of a deleted pod");
-            removals.push(self.pod_removal("cgroup", uid, |targets| async move {
+            let id = format!("the cgroup of pod {uid}");
+            removals.push(self.pod_removal(&id, uid, |targets| async move {
                 Ok(tokio::task::spawn_blocking(move || targets.cgroups.remove(&path)).await??)
             }));
         }
