@@ -6,7 +6,6 @@ mod authority;
 use http::uri::PathAndQuery;
 use http::{Request as HttpRequest, Response};
 use hyper::body::Incoming;
-use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
@@ -23,6 +22,10 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
+
+/// Limits for a connection to one of the kubelet's sockets.
+const MAX_STREAMS: u32 = 200;
+const MAX_HEADER_BYTES: u32 = 16 << 10;
 
 /// Same value as upstream.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -138,7 +141,7 @@ where
         });
         let (reader, writer) = stream.into_split();
         let stream = TokioIo::new(tokio::io::join(authority::rewritten(reader), writer));
-        let connection = Builder::new(TokioExecutor::new())
+        let connection = daemon::http::http2_server(TokioExecutor::new(), MAX_STREAMS, MAX_HEADER_BYTES)
             .max_frame_size(authority::MAX_FRAME)
             .serve_connection(stream, service);
         daemon::spawn(async move {
