@@ -44,6 +44,8 @@ pub(crate) struct ApiPodSource {
     pub own_certificate: Arc<daemon::tls::ClientTls>,
     /// The garbage collector, started once all pods are known.
     pub collector: Arc<GarbageCollector>,
+    /// `None` if the node has no source of static pods.
+    pub static_pods_scanned: Option<watch::Receiver<bool>>,
     pub shutdown: Shutdown,
     /// Whether readiness has been reported to systemd.
     pub is_ready: bool,
@@ -107,8 +109,11 @@ impl ApiPodSource {
         }
         self.checkpoint.retain::<Pod>(|key| cache.get(key).is_some());
         // Until then, a running static pod and its mirror pod look like orphans.
-        if self.shutdown.run_until(self.mirrors.scanned()).await.is_none() {
-            return;
+        if let Some(mut scanned) = self.static_pods_scanned {
+            let first_scan = scanned.wait_for(|is_scanned| *is_scanned);
+            if !matches!(self.shutdown.run_until(first_scan).await, Some(Ok(_))) {
+                return;
+            }
         }
         tokio::join!(
             self.mirrors.run(self.cluster.as_ref(), &self.metrics, stop.clone()),

@@ -46,7 +46,7 @@ use daemon::health::PlanLog;
 use daemon::http::AdminServer;
 use daemon::tls::ClientTls;
 use daemon::{Shutdown, tasks};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -157,13 +157,11 @@ async fn serve_until(
     kubelet.start_eviction(&deps, &stats, &collector, &status);
     kubelet.start_graceful_shutdown(&deps, &status);
 
+    let mut static_pods_scanned = None;
     if settings.has_static_pod_source() {
-        kubelet.start_static_pods(&deps, &pods);
+        static_pods_scanned = Some(kubelet.start_static_pods(&deps, &pods));
         // The API server may be one of the static pods.
         daemon::notify::ready(&shutdown);
-    } else {
-        // Garbage collection waits until the static pods are known.
-        deps.mirrors.set_static_pods(BTreeMap::new());
     }
     let api_pods = ApiPodSource {
         client: kubelet.client.clone(),
@@ -180,6 +178,7 @@ async fn serve_until(
         disk_thresholds: disk_thresholds(&settings, &kubelet.runtime).await,
         own_certificate: config.tls.clone(),
         collector,
+        static_pods_scanned,
         shutdown: shutdown.clone(),
         is_ready: settings.has_static_pod_source(),
         checkpoint,
@@ -455,11 +454,13 @@ impl Kubelet<'_> {
         tasks::spawn_critical("shutdown", manager.run(LogindPaths::default()));
     }
 
-    fn start_static_pods(&self, deps: &PodWorkerDeps, pods: &Arc<PodManager>) {
+    /// Returns [`StaticPodSource::is_scanned`].
+    fn start_static_pods(&self, deps: &PodWorkerDeps, pods: &Arc<PodManager>) -> watch::Receiver<bool> {
         let settings = self.settings;
         let remote = settings.remote_pods.clone();
         let downloaded = remote.as_ref().map(|remote| remote.file.as_path());
         let source = StaticPodSource::new(settings.static_pod_path(), downloaded, &settings.node_name);
+        let is_scanned = source.is_scanned();
         let period = settings.file.file_check_frequency;
         tasks::spawn_critical(
             "static pods",
@@ -471,6 +472,7 @@ impl Kubelet<'_> {
                 remote.run(settings.file.http_check_frequency, self.stop.clone()),
             );
         }
+        is_scanned
     }
 
     fn node_service(

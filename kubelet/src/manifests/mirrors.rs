@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -46,8 +46,6 @@ struct MirrorState {
 pub struct MirrorPodManager {
     state: Mutex<MirrorState>,
     changed: Notify,
-    /// Whether the manifests have been read once.
-    is_scanned: watch::Sender<bool>,
     statuses: Arc<PodStatusWriter>,
 }
 
@@ -56,7 +54,6 @@ impl MirrorPodManager {
         Arc::new(Self {
             state: Mutex::default(),
             changed: Notify::new(),
-            is_scanned: watch::Sender::new(false),
             statuses,
         })
     }
@@ -68,13 +65,6 @@ impl MirrorPodManager {
             state.own = own;
             self.changed.notify_one();
         }
-        self.is_scanned.send_replace(true);
-    }
-
-    /// Completes once the static pods are known, even if there are none.
-    pub(crate) async fn scanned(&self) {
-        // It fails only without a sender.
-        _ = self.is_scanned.subscribe().wait_for(|is_scanned| *is_scanned).await;
     }
 
     pub(crate) fn observe(&self, mirror: Arc<Pod>) {
@@ -340,14 +330,5 @@ mod tests {
         assert_eq!(mirrors.statuses.pending(), 0, "it is as it was told");
         mirrors.observe(Arc::new(seen("Failed")));
         assert_eq!(mirrors.statuses.pending(), 1);
-    }
-
-    #[test]
-    fn first_scan_counts_even_without_static_pods() {
-        use futures_util::FutureExt as _;
-        let mirrors = MirrorPodManager::new(Arc::default());
-        assert!(mirrors.scanned().now_or_never().is_none());
-        mirrors.set_static_pods(BTreeMap::new());
-        assert!(mirrors.scanned().now_or_never().is_some());
     }
 }

@@ -16,10 +16,13 @@ use std::io::{ErrorKind, Result};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// Polling is cheap, since a file is reread only if it has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A scan that takes this long is reported.
+const SLOW_SCAN: Duration = Duration::from_secs(30);
 
 /// Detects changes to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +47,7 @@ pub struct StaticPodSource {
     chosen: BTreeMap<StaticPodKey, PathBuf>,
     failure_log: FailureLog,
     copies: FailureLog,
+    is_scanned: watch::Sender<bool>,
 }
 
 impl StaticPodSource {
@@ -65,7 +69,13 @@ impl StaticPodSource {
                 "a static pod is defined in two files, and only the first is used",
                 "keep copies in another directory, or give them a name that starts with a dot",
             ),
+            is_scanned: watch::Sender::new(false),
         }
+    }
+
+    /// Becomes true once [`Self::run`] has started the pods of its first scan, even if there are none.
+    pub fn is_scanned(&self) -> watch::Receiver<bool> {
+        self.is_scanned.subscribe()
     }
 
     /// Runs the static pods until `stop`, polling at least every `period`.
@@ -77,12 +87,21 @@ impl StaticPodSource {
         stop: CancellationToken,
     ) {
         let mut running = BTreeMap::new();
+        let slow_scans = FailureLog::new(
+            "scan the static pod manifests; pod garbage collection waits for the first scan",
+            "check the file system that holds staticPodPath",
+        );
         while !stop.is_cancelled() {
-            let (this, wanted) = match tokio::task::spawn_blocking(move || self.scan()).await {
-                Ok(seen) => seen,
-                // Only at shutdown.
-                Err(_) => return,
+            let mut scan = tokio::task::spawn_blocking(move || self.scan());
+            let scanned = loop {
+                match tokio::time::timeout(SLOW_SCAN, &mut scan).await {
+                    Ok(scanned) => break scanned,
+                    Err(_) => slow_scans.failed(&"the file system does not respond"),
+                }
             };
+            // It fails only at shutdown.
+            let Ok((this, wanted)) = scanned else { return };
+            slow_scans.succeeded();
             self = this;
             for step in plan_actions(&wanted, &running, &pods.uids()) {
                 match step {
@@ -95,6 +114,7 @@ impl StaticPodSource {
                 }
             }
             mirrors.set_static_pods(running.clone());
+            self.is_scanned.send_replace(true);
             let pause = tokio::time::sleep(period.min(POLL_INTERVAL));
             stop.run_until_cancelled(pause).await;
         }
