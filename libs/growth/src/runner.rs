@@ -194,7 +194,12 @@ impl Runner<'_> {
         let mut changes: Vec<_> = case.iter().zip(sizes).collect();
         changes.sort_by_key(|(dimension, _)| dimension.is_custom());
         for (dimension, size) in changes {
-            dimension.grow(&mut object, *size);
+            if dimension.is_custom() && case.len() > 1 {
+                // Another dimension may have removed the field that this one indexes. They are then incompatible.
+                catch_unwind(AssertUnwindSafe(|| dimension.grow(&mut object, *size))).ok()?;
+            } else {
+                dimension.grow(&mut object, *size);
+            }
         }
         let stored = self.kind.create(object).ok();
         if let ([dimension], [size]) = (case, sizes) {

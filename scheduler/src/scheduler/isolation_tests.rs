@@ -1,6 +1,5 @@
 //! One pod can neither exhaust the scheduler nor keep it from scheduling others.
 
-use api::At as _;
 use api::core::v1::Pod;
 use growth::{Growth, seeds};
 use serde_json::{Value, json};
@@ -139,10 +138,7 @@ fn resource_claim_growth_is_bounded() {
     let growth = Growth::new(seeds::resource_claim()).keep("deviceClassName").dimension(
         "terms of a selector",
         |claim, terms| {
-            // Another dimension may have replaced `exactly` with `firstAvailable`.
-            let Some(selector) = claim.at_mut("/spec/devices/requests/0/exactly/selectors/0") else {
-                return;
-            };
+            let selector = &mut claim["spec"]["devices"]["requests"][0]["exactly"]["selectors"][0];
             selector["cel"]["expression"] =
                 growth::join(terms, "&&", |index| format!("device.driver!='{index}'")).into();
         },
