@@ -38,6 +38,9 @@ impl MarkedBuilds {
     pub fn with_binaries(marks: &[&str]) -> Self {
         let directory = tempfile::tempdir().expect("temporary folder");
         copy_kubectl(directory.path());
+        if marks.is_empty() {
+            return Self { directory };
+        }
         let stripped = directory.path().join("stripped");
         fs::create_dir(&stripped).expect("make a folder");
         for program in DAEMONS.iter().chain(&["keelson"]) {

@@ -18,6 +18,18 @@ const CUSTOM: &str = r#"{"apiVersion": "apiextensions.k8s.io/v1", "kind": "Custo
 "spec": {"group": "example.com", "scope": "Namespaced", "names": {"plural": "boats", "kind": "Boat"}, "versions": [{"name": "v1", "served": true,
 "storage": true, "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}]}}"#;
 
+/// The source tree of [`PREVIOUS_MINOR`], to pack its programs with its own scripts and units.
+pub fn previous_source() -> tempfile::TempDir {
+    let source = tempfile::tempdir().expect("a directory");
+    let script = r#"git -C .. archive "${0#release-}" | tar -x -C "$1""#;
+    host(
+        Command::new("bash")
+            .args(["-eo", "pipefail", "-c", script, PREVIOUS_MINOR])
+            .arg(source.path()),
+    );
+    source
+}
+
 /// The kube-proxy of the first two releases has a rule that recent kernels reject, and with it the whole ruleset. This
 /// wrapper leaves that rule out. It enforces `loadBalancerSourceRanges`, which the test does not use, and later
 /// versions do not write it.

@@ -10,7 +10,7 @@ use crate::cluster_upgrade::{START_SSHD, fetch_ssh};
 use crate::machine::Machine;
 use crate::manual::typed;
 use crate::packages::{MarkedBuilds, host};
-use crate::releases::PREVIOUS_MINOR;
+use crate::releases::{PREVIOUS_MINOR, previous_source};
 use crate::{traffic, volume_backup};
 
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_mins(15);
@@ -73,14 +73,15 @@ pub fn address(host: HostId) -> String {
 
 /// Packs the last release with its own scripts and units.
 fn pack_release(builds: &MarkedBuilds) {
-    let source = tempfile::tempdir().expect("a directory");
-    let script = r#"git -C .. archive "${1#release-}" deploy Cargo.toml LICENSE NOTICE | tar -x -C "$0"
-        SOURCE_DATE_EPOCH=0 DEBFULLNAME=test DEBEMAIL=test@example.com COMPRESSION=-Znone \
-            "$0/deploy/packages/build" "$2" "$3" 0.2.0"#;
-    let mut command = Command::new("bash");
-    command.args(["-eo", "pipefail", "-c", script]).arg(source.path());
-    command.arg(PREVIOUS_MINOR).arg(testing::tool(PREVIOUS_MINOR));
-    host(command.arg(builds.directory.path().join(BUILDS[0])));
+    let source = previous_source();
+    host(
+        Command::new(source.path().join("deploy/packages/build"))
+            .envs([("DEBFULLNAME", "test"), ("DEBEMAIL", "test@example.com")])
+            .envs([("SOURCE_DATE_EPOCH", "0"), ("COMPRESSION", "-Znone")])
+            .arg(testing::tool(PREVIOUS_MINOR))
+            .arg(builds.directory.path().join(BUILDS[0]))
+            .arg("0.2.0"),
+    );
 }
 
 impl Fleet {

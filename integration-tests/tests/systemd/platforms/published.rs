@@ -8,14 +8,15 @@ use crate::cluster_upgrade::{allow_ssh, fetch_packages};
 use crate::joining::join_commands;
 use crate::machine::Machine;
 use crate::packages::host;
-use crate::releases::{PREVIOUS_MINOR, check};
+use crate::releases::{PREVIOUS_MINOR, check, previous_source};
 use crate::traffic::ClientTraffic;
 use crate::{ADDRESS, DAEMONS, SECOND};
 
 /// Has the release in `current`: the one in the directory `KEELSON_RELEASE`, or else one of the programs under test.
 fn current_release() -> Releases {
-    let releases = Releases::new(&["new"]);
-    match std::env::var_os("KEELSON_RELEASE") {
+    let published = std::env::var_os("KEELSON_RELEASE");
+    let releases = Releases::new(if published.is_some() { &[] } else { &["new"] });
+    match published {
         Some(directory) => {
             let copy = releases.path().join("current");
             host(Command::new("cp").arg("-rH").arg(directory).arg(copy).current_dir(".."));
@@ -29,11 +30,11 @@ fn current_release() -> Releases {
 
 /// Packs the last release in `previous`, with its own scripts and units.
 fn add_previous_release(releases: &Releases) {
+    let source = previous_source();
     releases.shell(&format!(
-        r#"mkdir source; git -C "$scripts/../.." archive {commit} | tar -x -C source
-        SOURCE_DATE_EPOCH=86400 DEBFULLNAME=test DEBEMAIL=test@example.com FAST=1 AIRGAP= PASSPHRASE_FILE=passphrase \
-            source/deploy/packages/release secret.asc previous '{programs}'"#,
-        commit = PREVIOUS_MINOR.trim_start_matches("release-"),
+        r"SOURCE_DATE_EPOCH=86400 DEBFULLNAME=test DEBEMAIL=test@example.com FAST=1 AIRGAP= PASSPHRASE_FILE=passphrase \
+            '{source}/deploy/packages/release' secret.asc previous '{programs}'",
+        source = source.path().display(),
         programs = testing::tool(PREVIOUS_MINOR).display(),
     ));
     unpack_programs(releases, "previous");
