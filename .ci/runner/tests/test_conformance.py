@@ -44,6 +44,23 @@ class ConformanceTest(unittest.TestCase):
         self.assertEqual(samples[0], samples[1])
         self.assertNotEqual(samples[0], samples[2])
 
+    def test_sampled_spec_that_skips_itself_is_replaced(self):
+        states = {f"nfs {number}": "skipped" for number in range(20)} | {"nfs good": "passed", "nfs bad": "failed"}
+        exclusions = [Exclusion("nfs", "kernel", "why"), Exclusion("unsupported", "provider", "why", True)]
+        started = []
+
+        def run(names):
+            started.extend(names)
+            return [
+                specs.Spec(name, state, "unsupported") if name in names else specs.Spec(name, "skipped", "")
+                for name, state in states.items()
+            ]
+
+        counts = specs.run_kernel_sample(set(states), exclusions, 2, 1, run)
+        self.assertEqual([spec.name for spec in counts.passed + counts.failed], ["nfs good", "nfs bad"])
+        self.assertEqual(len(started), len(counts.skipped) + 2)
+        self.assertEqual(len(counts.skipped + counts.excluded), 20)
+
     def test_exclusions_have_a_cause_and_a_reason(self):
         for exclusion in specs.parse_exclusions(EXCLUSIONS.read_text()):
             self.assertTrue(exclusion.reason and not re.search(exclusion.pattern, ""), exclusion)

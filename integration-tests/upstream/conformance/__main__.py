@@ -1,6 +1,7 @@
 """Runs parts of the suite, each on a new cluster, in namespaces that have no route to any other host."""
 
 import argparse
+import itertools
 import os
 import re
 import shutil
@@ -73,8 +74,7 @@ def configure(kubeconfig: Path, part: specs.Part) -> None:
 def cluster(keelson: Path, part: specs.Part, directory: Path, hosts: set[str], logs: Path) -> Iterator[Path]:
     """Yields the kubeconfig."""
     if part.cluster != "local":
-        emulated = part.cluster == "emulated"
-        with installed.cluster(keelson.parent, directory, hosts, logs, emulated=emulated) as kubeconfig:
+        with installed.cluster(keelson.parent, directory, hosts, logs, part) as kubeconfig:
             configure(kubeconfig, part)
             yield kubeconfig
         return
@@ -116,21 +116,25 @@ def run_part(name: str, part: specs.Part, arguments: argparse.Namespace, scratch
     selected = {spec.name for spec in listed if spec.state == "passed"}
     if not selected:
         raise ValueError(f"no spec of {name} matches FOCUS")
-    procs = arguments.procs or part.procs
-    unsampled: set[str] = set()
-    if part.cluster == "emulated" and not arguments.focus:
-        print(f"==> {name}: a sample with SEED={arguments.seed} CASES={arguments.cases}", flush=True)
-        selected, unsampled = specs.kernel_sample(selected, exclusions, arguments.cases, arguments.seed)
-        selection += [f"--focus={re.escape(spec)}$" for spec in selected]
-        exclusions = [exclusion for exclusion in exclusions if exclusion.cause != "kernel"]
-    print(f"==> {name}: {len(selected)} specs; the log is {reports / 'report.log'}", flush=True)
-    options = [f"--procs={min(procs, len(selected))}", f"--timeout={TIME_LIMIT}", "--randomize-all"]
-    skips = [f"--skip={exclusion.pattern}" for exclusion in exclusions if not exclusion.is_skip]
+    rounds = itertools.count(1)
+
+    def run_specs(count: int, filters: list[str]) -> list[specs.Spec]:
+        number = next(rounds)
+        report = reports / ("report.json" if number == 1 else f"report-{number}.json")
+        print(f"    {count} specs; the log is {report.with_suffix('.log')}", flush=True)
+        options = [f"--procs={min(arguments.procs or part.procs, count)}", f"--timeout={TIME_LIMIT}", "--randomize-all"]
+        return ginkgo(report, kubeconfig, nodes, [*selection, *options, *filters])
+
+    def run_named(names: set[str]) -> list[specs.Spec]:
+        return run_specs(len(names), [f"--focus={re.escape(spec)}$" for spec in names])
+
+    print(f"==> {name}", flush=True)
     with cluster(arguments.programs / "keelson", part, scratch / "cluster", hosts, reports) as kubeconfig:
-        results = ginkgo(reports / "report.json", kubeconfig, nodes, [*selection, *options, *skips])
-    counts = specs.tally(selected, results, exclusions)
-    counts.excluded += [spec for spec in results if spec.name in unsampled and spec.state == "skipped"]
-    return counts
+        if part.cluster == "emulated" and not arguments.focus:
+            print(f"    a sample with SEED={arguments.seed} CASES={arguments.cases}", flush=True)
+            return specs.run_kernel_sample(selected, exclusions, arguments.cases, arguments.seed, run_named)
+        skips = [f"--skip={exclusion.pattern}" for exclusion in exclusions if not exclusion.is_skip]
+        return specs.tally(selected, run_specs(len(selected), skips), exclusions)
 
 
 def run(parts: dict[str, specs.Part], arguments: argparse.Namespace, scratch: Path) -> bool:

@@ -11,8 +11,9 @@ from runner.paths import ROOT, TOOLS_DIR
 
 from . import hosts, registry
 from .hosts import Host
+from .specs import Part
 
-CONTROL_PLANES = [Host(11), Host(12), Host(13)]
+FIRST_CONTROL_PLANE = 11
 VIRTUAL_ADDRESS = Host(100).address
 PREPARE = ": > /etc/apt/sources.list; echo 'APT::Install-Recommends false;' > /etc/apt/apt.conf.d/offline"
 # As docs/workloads/runtime-class.md describes.
@@ -66,9 +67,11 @@ def save_journal(host: Host, logs: Path) -> None:
 
 
 @contextmanager
-def cluster(programs: Path, directory: Path, registries: set[str], logs: Path, *, emulated: bool) -> Iterator[Path]:
-    """Yields the kubeconfig. Pods run on three control-plane nodes, or else on one emulated worker."""
-    control_planes, workers = (CONTROL_PLANES[:1], [hosts.EMULATED]) if emulated else (CONTROL_PLANES, [])
+def cluster(programs: Path, directory: Path, registries: set[str], logs: Path, part: Part) -> Iterator[Path]:
+    """Yields the kubeconfig. Pods run on the control-plane nodes, or else on one emulated worker."""
+    emulated = part.cluster == "emulated"
+    control_planes = [Host(FIRST_CONTROL_PLANE + index) for index in range(1 if emulated else part.nodes)]
+    workers = [hosts.EMULATED] if emulated else []
     directory.mkdir()
     key, file, kubeconfig = (directory / name for name in ("key", "cluster.yaml", "kubeconfig"))
     # The parts of a run share them.

@@ -4,6 +4,7 @@ import json
 import random
 import re
 import tomllib
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -126,8 +127,9 @@ def is_excluded(name: str, exclusions: list[Exclusion]) -> bool:
 def kernel_sample(names: set[str], exclusions: list[Exclusion], size: int, seed: int) -> tuple[set[str], set[str]]:
     """Splits the specs that only the cause `kernel` excludes: up to `size` for each pattern, and the rest."""
     other_causes = [each for each in exclusions if each.cause != "kernel"]
-    candidates = sorted(name for name in names if not is_excluded(name, other_causes))
-    random.Random(seed).shuffle(candidates)
+    candidates = [name for name in names if not is_excluded(name, other_causes)]
+    # Not a shuffle: without one spec, the sample keeps the others.
+    candidates.sort(key=lambda name: random.Random(f"{seed} {name}").random())
     sample: set[str] = set()
     rest: set[str] = set()
     for exclusion in exclusions:
@@ -191,3 +193,22 @@ def tally(selected: set[str], results: list[Spec], exclusions: list[Exclusion]) 
                 Spec(spec.name, spec.state, f"skipped: {spec.message or 'the time limit was reached'}")
             )
     return counts
+
+
+def run_kernel_sample(
+    names: set[str], exclusions: list[Exclusion], size: int, seed: int, run: Callable[[set[str]], list[Spec]]
+) -> Tally:
+    """Draws another spec for each that skips itself, because such a spec says nothing about its pattern."""
+    other_causes = [each for each in exclusions if each.cause != "kernel"]
+    started: set[str] = set()
+    results: list[Spec] = []
+    while True:
+        counts = tally(started, results, other_causes)
+        sample, rest = kernel_sample(names - {spec.name for spec in counts.skipped}, exclusions, size, seed)
+        pending = sample - started
+        if not pending:
+            counts.excluded += [Spec(name, "skipped", "") for name in rest]
+            return counts
+        # A report lists every spec of the suite.
+        results += [spec for spec in run(pending) if spec.name in pending or spec.state not in ("skipped", "pending")]
+        started |= pending
