@@ -102,19 +102,19 @@ impl ApiPodSource {
         );
         tasks::spawn_critical("the node's volumes", looking_after);
         cache.synced().await;
-        self.pods.mark_synced();
         let is_cached = |pod: &Pod| cache.get(&pod.key()).is_some_and(|cached| cached.uid() == pod.uid());
         for pod in earlier.iter().filter(|pod| !is_cached(pod)) {
             self.pods.handle_deletion(pod);
         }
         self.checkpoint.retain::<Pod>(|key| cache.get(key).is_some());
-        // Until then, a running static pod and its mirror pod look like orphans.
+        // Until the first scan, a running static pod and its mirror pod look like orphans.
         if let Some(mut scanned) = self.static_pods_scanned {
             let first_scan = scanned.wait_for(|is_scanned| *is_scanned);
             if !matches!(self.shutdown.run_until(first_scan).await, Some(Ok(_))) {
                 return;
             }
         }
+        self.pods.mark_synced();
         tokio::join!(
             self.mirrors.run(self.cluster.as_ref(), &self.metrics, stop.clone()),
             self.collector.run(stop)

@@ -454,13 +454,13 @@ impl Kubelet<'_> {
         tasks::spawn_critical("shutdown", manager.run(LogindPaths::default()));
     }
 
-    /// Returns [`StaticPodSource::is_scanned`].
+    /// Returns [`StaticPodSource::watch_first_scan`].
     fn start_static_pods(&self, deps: &PodWorkerDeps, pods: &Arc<PodManager>) -> watch::Receiver<bool> {
         let settings = self.settings;
         let remote = settings.remote_pods.clone();
         let downloaded = remote.as_ref().map(|remote| remote.file.as_path());
         let source = StaticPodSource::new(settings.static_pod_path(), downloaded, &settings.node_name);
-        let is_scanned = source.is_scanned();
+        let is_scanned = source.watch_first_scan();
         let period = settings.file.file_check_frequency;
         tasks::spawn_critical(
             "static pods",

@@ -47,6 +47,8 @@ pub struct StaticPodSource {
     chosen: BTreeMap<StaticPodKey, PathBuf>,
     failure_log: FailureLog,
     copies: FailureLog,
+    /// Whether the last scan could list every source.
+    is_complete: bool,
     is_scanned: watch::Sender<bool>,
 }
 
@@ -69,12 +71,13 @@ impl StaticPodSource {
                 "a static pod is defined in two files, and only the first is used",
                 "keep copies in another directory, or give them a name that starts with a dot",
             ),
+            is_complete: false,
             is_scanned: watch::Sender::new(false),
         }
     }
 
-    /// Becomes true once [`Self::run`] has started the pods of its first scan, even if there are none.
-    pub fn is_scanned(&self) -> watch::Receiver<bool> {
+    /// Becomes true once [`Self::run`] has started the pods of its first complete scan, even if there are none.
+    pub fn watch_first_scan(&self) -> watch::Receiver<bool> {
         self.is_scanned.subscribe()
     }
 
@@ -114,7 +117,9 @@ impl StaticPodSource {
                 }
             }
             mirrors.set_static_pods(running.clone());
-            self.is_scanned.send_replace(true);
+            if self.is_complete {
+                self.is_scanned.send_replace(true);
+            }
             let pause = tokio::time::sleep(period.min(POLL_INTERVAL));
             stop.run_until_cancelled(pause).await;
         }
@@ -123,10 +128,14 @@ impl StaticPodSource {
     /// Rereads changed files and returns the desired pods.
     fn scan(mut self) -> (Self, BTreeMap<StaticPodKey, Arc<Pod>>) {
         let mut problems = Vec::new();
+        self.is_complete = true;
         for (source_path, origin) in self.sources.clone() {
             match list(&source_path) {
                 Ok(listed) => problems.extend(self.read(&source_path, origin, listed)),
-                Err(error) => problems.push(format!("{}: {error}", source_path.display())),
+                Err(error) => {
+                    self.is_complete = false;
+                    problems.push(format!("{}: {error}", source_path.display()));
+                }
             }
         }
         if problems.is_empty() {
@@ -350,8 +359,13 @@ mod tests {
         std::os::unix::fs::symlink(&source_path, &source_path)?;
         let (manifests, still) = manifests.scan();
         assert_eq!(still, wanted);
+        assert!(!manifests.is_complete);
         std::fs::remove_file(&source_path)?;
-        assert!(manifests.scan().1.is_empty(), "a folder that is gone is one");
+        let (manifests, wanted) = manifests.scan();
+        assert!(
+            manifests.is_complete && wanted.is_empty(),
+            "a missing directory is empty"
+        );
         Ok(())
     }
 

@@ -62,7 +62,7 @@ async fn static_pod_runs_while_its_file_exists() -> anyhow::Result<()> {
     std::fs::write(&file, manifest("1000"))?;
     let (pods, mirrors) = (node.pods.clone(), node.deps.mirrors.clone());
     let manifests = StaticPodSource::new(Some(directory.path()), None, "node-1");
-    let mut is_scanned = manifests.is_scanned();
+    let mut is_scanned = manifests.watch_first_scan();
     assert!(!*is_scanned.borrow());
     let watching = tokio::spawn(manifests.run(pods, mirrors, Duration::from_millis(100), node.token()));
     is_scanned.wait_for(|is_scanned| *is_scanned).await?;
