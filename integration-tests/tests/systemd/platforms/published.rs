@@ -1,4 +1,4 @@
-//! A signed release as users meet it: installed from its apt repository, or as an upgrade of the last release.
+//! Installs a signed release from its apt repository, and upgrades the previous release to it.
 
 use std::process::Command;
 
@@ -12,7 +12,7 @@ use crate::releases::{PREVIOUS_MINOR, check, previous_source};
 use crate::traffic::ClientTraffic;
 use crate::{ADDRESS, DAEMONS, SECOND};
 
-/// Has the release in `current`: the one in the directory `KEELSON_RELEASE`, or else one of the programs under test.
+/// Copies the release in `KEELSON_RELEASE` to `current`, or else packs the programs under test there.
 fn current_release() -> Releases {
     let published = std::env::var_os("KEELSON_RELEASE");
     let releases = Releases::new(if published.is_some() { &[] } else { &["new"] });
