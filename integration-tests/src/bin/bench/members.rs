@@ -1,4 +1,4 @@
-//! Writes to a control plane of three members, through a follower.
+//! Writes to a control plane of one member, or of three through a follower.
 
 use std::time::Duration;
 
@@ -20,18 +20,20 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(11);
 /// Requests in flight, and their total.
 const LOADS: [(usize, usize); 2] = [(1, 1_500), (64, 5_000)];
 
-pub async fn run() -> Result<()> {
-    comparison::compare(&comparison::upstream_name(), measure)
-        .await
-        .map(drop)
+pub async fn run(count: usize) -> Result<()> {
+    comparison::compare(&comparison::upstream_name(), async |implementation| {
+        measure(implementation, count).await
+    })
+    .await
+    .map(drop)
 }
 
-async fn measure(implementation: Implementation) -> Result<Vec<Cost>> {
+async fn measure(implementation: Implementation, count: usize) -> Result<Vec<Cost>> {
     let directory = server::data_directory()?;
     let certificates = BenchPki::for_nodes(&directory.path().join("pki"), NAMES)?;
     let credentials = certificates[0].admin()?;
-    let ports = NAMES.map(|_| ServerPorts::reserve());
-    let memberships = [0, 1, 2].map(|index| membership_flags(implementation, &ports, index));
+    let ports = Vec::from_iter((0..count).map(|_| ServerPorts::reserve()));
+    let memberships = Vec::from_iter((0..count).map(|index| membership_flags(implementation, &ports, index)));
     let mut members = Vec::new();
     for (index, ports) in ports.into_iter().enumerate() {
         let data = directory.path().join(NAMES[index]);
@@ -93,8 +95,8 @@ async fn measure(implementation: Implementation) -> Result<Vec<Cost>> {
     Ok(costs)
 }
 
-fn membership_flags(implementation: Implementation, ports: &[ServerPorts; 3], index: usize) -> Vec<String> {
-    let list = |member: &dyn Fn(usize) -> String| [0, 1, 2].map(member).join(",");
+fn membership_flags(implementation: Implementation, ports: &[ServerPorts], index: usize) -> Vec<String> {
+    let list = |member: &dyn Fn(usize) -> String| Vec::from_iter((0..ports.len()).map(member)).join(",");
     match implementation {
         Implementation::Keelson => {
             let members = list(&|other| format!("{}={}@{}", other + 1, NAMES[other], ports[other].api.address()));

@@ -22,7 +22,8 @@ pub type Benchmark = (&'static str, Needs, fn(&Runtime) -> Result<()>);
 #[rustfmt::skip]
 const BY_DEFAULT: &[Benchmark] = &[
     ("comparison", Needs::Namespace, |runtime| runtime.block_on(comparison::run())),
-    ("three-members", Needs::Namespace, |runtime| runtime.block_on(members::run())),
+    ("one-member", Needs::Namespace, |runtime| runtime.block_on(members::run(1))),
+    ("three-members", Needs::Namespace, |runtime| runtime.block_on(members::run(3))),
     ("restart", Needs::Namespace, |runtime| runtime.block_on(restart::run())),
     ("nodes", Needs::Nothing, |runtime| runtime.block_on(crate::nodes())),
     ("extensions", Needs::Nothing, |runtime| runtime.block_on(crate::extensions())),
