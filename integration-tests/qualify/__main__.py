@@ -27,7 +27,7 @@ def require_clean(commit: str) -> None:
 
 def run_suite(name: str, arguments: list[str], commit: str) -> results.Attempt:
     log = DIRECTORY / f"{name.replace('/', '-')}-{time.strftime('%Y%m%dT%H%M%S')}.log"
-    outcome_file = DIRECTORY / "outcome.json"
+    outcome_file = log.with_suffix(".json")
     outcome_file.unlink(missing_ok=True)
     environment = {**suites.clean_environment(os.environ), FILE_VARIABLE: str(outcome_file), "KEELSON_MAX_FLAKY": "3"}
     print(f"    make {' '.join(arguments)}; the log is {log}", flush=True)
@@ -54,12 +54,14 @@ def main() -> int:
     for position, name in enumerate(pending, 1):
         require_clean(commit)
         print(f"==> {name} ({position} of {len(pending)})", flush=True)
-        earlier = results.on_commit(recorded, name, commit)
-        attempt = run_suite(name, commands[name], commit)
-        require_clean(commit)
-        recorded[name] = results.with_attempt(earlier, attempt)
-        results.save(recorded, RESULTS)
-        print(f"    {results.verdict(recorded[name])}", flush=True)
+        with results.claim(RESULTS, name, recorded) as is_claimed:
+            if not is_claimed:
+                print("    left to another `make qualify`", flush=True)
+                continue
+            attempt = run_suite(name, commands[name], commit)
+            require_clean(commit)
+            print(f"    {results.verdict(results.record(RESULTS, name, attempt))}", flush=True)
+    recorded = results.load(RESULTS)
     print(results.table(list(commands), recorded, commit))
     return 0 if arguments.report or results.is_qualified(selected, recorded, commit) else 1
 

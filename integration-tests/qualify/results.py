@@ -1,6 +1,9 @@
 """The recorded runs of the suites, which of them remain, and their table."""
 
+import fcntl
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -49,6 +52,28 @@ def on_commit(results: Results, suite: str, commit: str) -> list[Attempt]:
 def with_attempt(earlier: list[Attempt], attempt: Attempt) -> list[Attempt]:
     """An attempt whose build or download failed was no first run. One that died without a report was."""
     return [each for each in earlier if not each.failed_in_setup()] + [attempt]
+
+
+def record(path: Path, suite: str, attempt: Attempt) -> list[Attempt]:
+    """Returns the suite's attempts. Other processes may record other suites at the same time."""
+    with path.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        results = load(path)
+        results[suite] = with_attempt(on_commit(results, suite, attempt.commit), attempt)
+        save(results, path)
+    return results[suite]
+
+
+@contextmanager
+def claim(path: Path, suite: str, known: Results) -> Iterator[bool]:
+    """Yields False if another process is running the suite, or has run it since `known` was loaded."""
+    with path.with_name(f"{suite.replace('/', '-')}.lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            yield False
+        else:
+            yield load(path).get(suite) == known.get(suite)
 
 
 def remaining(suites: list[str], results: Results, commit: str) -> list[str]:

@@ -39,6 +39,18 @@ class QualifyTest(unittest.TestCase):
     def test_failed_suites_run_again_after_the_others(self):
         self.assertEqual(results.remaining(["a", "b"], {"a": [FAILED]}, NEW), ["b", "a"])
 
+    def test_concurrent_runs_divide_the_suites(self):
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory, "results.json")
+            with results.claim(path, "full/a", {}) as first, results.claim(path, "full/a", {}) as second:
+                self.assertEqual((first, second), (True, False))
+                results.record(path, "b", PASSED)
+                results.record(path, "full/a", FAILED)
+            self.assertEqual(results.load(path), {"full/a": [FAILED], "b": [PASSED]})
+            for known, expected in [({}, False), (results.load(path), True)]:
+                with results.claim(path, "full/a", known) as is_claimed:
+                    self.assertEqual(is_claimed, expected)
+
     def test_table_has_the_counts_of_the_first_run(self):
         with tempfile.TemporaryDirectory() as directory:
             path = Path(directory, "results.json")
