@@ -241,33 +241,43 @@ async fn read_sizes(mut reader: SpdyReader, input: mpsc::Sender<CommandInput>) {
     }
 }
 
+/// Ends with a status even if the sender is dropped without one, which clients would take for success.
+async fn next_output(output: &mut mpsc::Receiver<CommandOutput>) -> CommandOutput {
+    output.recv().await.unwrap_or_else(|| {
+        let status = serde_json::json!({
+            "metadata": {},
+            "status": "Failure",
+            "reason": "InternalError",
+            "code": 500,
+            "message": "the connection to the container was lost before the command ended",
+        });
+        CommandOutput::Status(status.to_string().into())
+    })
+}
+
 async fn write_outputs(
     mut output: mpsc::Receiver<CommandOutput>,
     stdout: Option<SpdyWriter>,
     stderr: Option<SpdyWriter>,
     error: Option<SpdyWriter>,
 ) {
-    let mut status = None;
-    while let Some(next) = output.recv().await {
-        let written = match (next, &stdout, &stderr) {
+    let status = loop {
+        let written = match (next_output(&mut output).await, &stdout, &stderr) {
             (CommandOutput::Stdout(data), Some(writer), _) | (CommandOutput::Stderr(data), _, Some(writer)) => {
                 writer.write(data).await
             }
-            (CommandOutput::Status(data), ..) => {
-                status = Some(data);
-                break;
-            }
+            (CommandOutput::Status(data), ..) => break data,
             _ => Ok(()),
         };
         if written.is_err() {
             return;
         }
-    }
+    };
     // Send the status last, because clients stop reading once they receive it.
     for writer in [stdout, stderr].into_iter().flatten() {
         let _ = writer.finish().await;
     }
-    if let (Some(writer), Some(status)) = (error, status) {
+    if let Some(writer) = error {
         let _ = writer.write(status).await;
         let _ = writer.finish().await;
     }
@@ -360,8 +370,8 @@ async fn write_messages(
         ERROR
     };
     sink.send(websocket::encode(coding, first, b"")).await?;
-    while let Some(next) = output.recv().await {
-        let (channel, data) = match next {
+    loop {
+        let (channel, data) = match next_output(output).await {
             CommandOutput::Stdout(data) => (STDOUT, data),
             CommandOutput::Stderr(data) => (STDERR, data),
             CommandOutput::Status(data) if protocol.starts_with('v') => (ERROR, data),
@@ -608,6 +618,35 @@ mod tests {
             panic!("a close with a code")
         };
         assert_eq!(frame.code, protocol::frame::coding::CloseCode::Normal);
+    }
+
+    #[tokio::test]
+    async fn interrupted_command_fails_over_spdy() {
+        let (near, far) = tokio::io::duplex(4096);
+        let (served, called) = tokio::join!(
+            serve(far, Transport::Spdy, "v4.channel.k8s.io", ALL_STREAMS),
+            call(near, ALL_STREAMS)
+        );
+        let mut called = called.unwrap();
+        drop(served.unwrap());
+        let Some(CommandOutput::Status(status)) = called.incoming.recv().await else {
+            panic!("no status")
+        };
+        assert!(plain_status(&status).starts_with(b"the connection to the container was lost"));
+    }
+
+    #[tokio::test]
+    async fn interrupted_command_fails_over_websocket() {
+        let (near, far) = tokio::io::duplex(4096);
+        drop(
+            serve(far, Transport::WebSocket, "v5.channel.k8s.io", ALL_STREAMS)
+                .await
+                .unwrap(),
+        );
+        let client = WebSocketStream::from_raw_socket(near, tungstenite::protocol::Role::Client, None).await;
+        let message = client.skip(1).next().await.unwrap().unwrap().into_data();
+        assert_eq!(message.first(), Some(&ERROR));
+        assert!(plain_status(&message[1..]).starts_with(b"the connection to the container was lost"));
     }
 
     #[tokio::test]
