@@ -141,7 +141,8 @@ async fn stream(
                     tracing::warn!(%error, log = %path.display(), "cannot read container log");
                 }
             }
-            () = containers.stop.cancelled() => {}
+            // Ending a finite log early would make it look complete.
+            () = containers.stop.cancelled(), if options.follow => {}
         }
     });
     let replies = tokio_stream::wrappers::ReceiverStream::new(received).map(|data| Ok(node::LogsReply { data }));

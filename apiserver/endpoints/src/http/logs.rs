@@ -188,12 +188,13 @@ pub(crate) async fn logs(
         let _counted = (&gauge, &permit);
         reply.map(|LogsReply { data }| data).map_err(BodyError::from)
     });
-    // End at shutdown, or a following client would block it.
-    Ok(build_response(
-        StatusCode::OK,
-        TEXT,
-        stream(chunks.take_until(state.shutdown.token().cancelled_owned())),
-    ))
+    // A following client would block the shutdown. Ending a finite log early would make it look complete.
+    let body = if flag("follow") {
+        stream(chunks.take_until(state.shutdown.token().cancelled_owned()))
+    } else {
+        stream(chunks)
+    };
+    Ok(build_response(StatusCode::OK, TEXT, body))
 }
 
 fn validate_log_options(query: &Query) -> Vec<FieldError> {

@@ -60,7 +60,7 @@ impl LogSocket {
             false => piece,
         });
         let upgrade = self.upgrade;
-        // The task ends with the body, which ends at server shutdown.
+        // The task ends with the body. A followed log ends at server shutdown.
         daemon::spawn(async move {
             match upgrade.await {
                 Ok(connection) => websocket::send_each(TokioIo::new(connection), text, messages).await,
