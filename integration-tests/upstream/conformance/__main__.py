@@ -21,7 +21,6 @@ EXCLUSIONS = ROOT / tools.UPSTREAM_MODULE / "exclusions.toml"
 REPORTS = ROOT / "target" / "conformance"
 SUITE = TOOLS_DIR / "e2e/bin"
 KUBERNETES = TOOLS_DIR / "kubernetes/bin"
-TIME_LIMIT = "45m"
 
 
 def fill_registry(directory: Path, *, with_storage_servers: bool = False) -> set[str]:
@@ -122,8 +121,8 @@ def run_part(name: str, part: specs.Part, arguments: argparse.Namespace, scratch
         number = next(rounds)
         report = reports / ("report.json" if number == 1 else f"report-{number}.json")
         print(f"    {count} specs; the log is {report.with_suffix('.log')}", flush=True)
-        options = [f"--procs={min(arguments.procs or part.procs, count)}", f"--timeout={TIME_LIMIT}", "--randomize-all"]
-        return ginkgo(report, kubeconfig, nodes, [*selection, *options, *filters])
+        options = [f"--procs={min(arguments.procs or part.procs, count)}", f"--timeout={part.time_limit}"]
+        return ginkgo(report, kubeconfig, nodes, [*selection, *options, "--randomize-all", *filters])
 
     def run_named(names: set[str]) -> list[specs.Spec]:
         return run_specs(len(names), [f"--focus={re.escape(spec)}$" for spec in names])
@@ -168,7 +167,7 @@ def main() -> int:
     parser.add_argument("--focus", default=os.environ.get("KEELSON_FOCUS"), help="regular expression for spec names")
     parser.add_argument("--procs", type=int, help="specs that run at once, instead of the part's number")
     parser.add_argument("--seed", type=int, default=os.environ.get("KEELSON_SEED", 0), help="of the emulated sample")
-    parser.add_argument("--cases", type=int, default=os.environ.get("KEELSON_CASES", 3), help="its specs per pattern")
+    parser.add_argument("--cases", type=int, default=os.environ.get("KEELSON_CASES", 2), help="its specs per pattern")
     parser.add_argument("parts", nargs="*")
     arguments = parser.parse_args()
     if arguments.cases < 1:

@@ -31,6 +31,7 @@ class Part:
     containerd: str = ""
     # Specs that run at once.
     procs: int = 10
+    time_limit: str = "45m"
 
     @property
     def is_conformance(self) -> bool:
@@ -79,7 +80,8 @@ PARTS: dict[str, Part] = {
         nodes=3,
         procs=1,
     ),
-    "emulated": Part(others(SIGS), cluster="emulated", nodes=1, procs=3),
+    # Some of its specs stop the only worker's kubelet, without being labeled Serial.
+    "emulated": Part(others(SIGS), cluster="emulated", nodes=1, procs=1, time_limit="2h"),
 }
 DEFAULT = ("parallel", "serial")
 CAUSES = ("outside", "provider", "kernel", "machine", "runner", "image", "difference", "missing", "bug")

@@ -29,7 +29,7 @@ else
     if [ "$1" = selinux ]; then
         packages+=(selinux-policy-default)
     else
-        packages+=(systemd systemd-sysv dbus apparmor nfs-common open-iscsi procps sudo xfsprogs)
+        packages+=(systemd systemd-sysv dbus apparmor crun nfs-common open-iscsi procps sudo xfsprogs)
     fi
     cp -a "$2" root
     cp /etc/resolv.conf root/etc/resolv.conf
@@ -50,6 +50,8 @@ else
         printf '%s\n' nfsd iscsi_target_mod target_core_file > root/etc/modules-load.d/e2e.conf
         systemctl --quiet --root=root mask nfs-server.service nginx.service
         install -t root/usr/bin ../containerd-2/bin/{containerd*,ctr}
+        # runc does its setup within the container's CPU limit. Emulated, that takes minutes at the specs' 20 millicores.
+        ln -s /usr/bin/crun root/usr/local/sbin/runc
     fi
     rm -r root/usr/sbin/policy-rc.d root/var/cache/apt/archives/*.deb
     "$download" trixie amd64 debs linux-image-cloud-amd64
