@@ -41,7 +41,7 @@ E2E_IMAGE_COMMANDS = (
     "sample-device-plugin",
 )
 E2E_IMAGE_PACKAGES = (
-    "bind9-dnsutils,busybox,conntrack,curl,e2fsprogs,iperf,iproute2,netcat-openbsd,nfs-kernel-server,nftables,"
+    "apparmor,bind9-dnsutils,busybox,conntrack,curl,e2fsprogs,iperf,iproute2,netcat-openbsd,nfs-kernel-server,nftables,"
     "nginx-light,stress"
 )
 HOST_PACKAGES = "systemd,systemd-sysv,dbus,iproute2,nftables,containerd,runc,containernetworking-plugins"

@@ -15,7 +15,7 @@ from runner import isolation, tools
 from runner.outcome import Outcome
 from runner.paths import ROOT, TOOLS_DIR
 
-from . import images, installed, registry, specs, storage_images
+from . import images, installed, kernel_images, registry, specs
 
 EXCLUSIONS = ROOT / tools.UPSTREAM_MODULE / "exclusions.toml"
 REPORTS = ROOT / "target" / "conformance"
@@ -23,11 +23,11 @@ SUITE = TOOLS_DIR / "e2e/bin"
 KUBERNETES = TOOLS_DIR / "kubernetes/bin"
 
 
-def fill_registry(directory: Path, *, with_storage_servers: bool = False) -> set[str]:
+def fill_registry(directory: Path, *, with_kernel_images: bool = False) -> set[str]:
     """Returns the registry hosts that the suite names."""
     built = images.build(TOOLS_DIR, directory)
-    if with_storage_servers:
-        built |= storage_images.build(TOOLS_DIR / "e2e-root/root")
+    if with_kernel_images:
+        built |= kernel_images.build(TOOLS_DIR / "e2e-root/root")
     hosts = {"docker.io"}
     uploaded: dict[str, str] = {}
     for name in subprocess.check_output([SUITE / "e2e.test", "--list-images"], text=True).split():
@@ -85,14 +85,17 @@ def cluster(keelson: Path, part: specs.Part, directory: Path, hosts: set[str], l
         yield kubeconfig
 
 
-def ginkgo(report: Path, kubeconfig: Path, nodes: int, options: list[str]) -> list[specs.Spec]:
+def ginkgo(report: Path, kubeconfig: Path, part: specs.Part, options: list[str]) -> list[specs.Spec]:
     """Prints a character per spec. The output of the specs is in the report."""
     command: list[str | Path] = [
         *(SUITE / "ginkgo", "--no-color", "--silence-skips", "--succinct", f"--json-report={report.name}"),
         *(f"--output-dir={report.parent}", *options, str(SUITE / "e2e.test"), "--"),
-        *("--provider=skeleton", f"--num-nodes={nodes}", "--disable-log-dump", "--dump-logs-on-failure=false"),
+        *("--provider=skeleton", f"--num-nodes={part.nodes}", "--disable-log-dump", "--dump-logs-on-failure=false"),
         *(f"--kubeconfig={kubeconfig}", f"--kubectl-path={KUBERNETES / 'kubectl'}"),
     ]
+    if part.cluster == "emulated":
+        # The suite assumes that Debian has no AppArmor.
+        command.append("--node-os-distro=ubuntu")
     with report.with_suffix(".log").open("w") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
         while True:
@@ -108,10 +111,10 @@ def run_part(name: str, part: specs.Part, arguments: argparse.Namespace, scratch
     shutil.rmtree(reports, ignore_errors=True)
     reports.mkdir(parents=True)
     exclusions = specs.parse_exclusions(EXCLUSIONS.read_text())
-    selection, nodes = specs.selection(part, arguments.focus), part.nodes
+    selection = specs.selection(part, arguments.focus)
     if arguments.focus:
         exclusions = [exclusion for exclusion in exclusions if exclusion.cause == "outside" or exclusion.is_skip]
-    listed = ginkgo(reports / "selection.json", Path(os.devnull), nodes, [*selection, "--dry-run"])
+    listed = ginkgo(reports / "selection.json", Path(os.devnull), part, [*selection, "--dry-run"])
     selected = {spec.name for spec in listed if spec.state == "passed"}
     if not selected:
         raise ValueError(f"no spec of {name} matches FOCUS")
@@ -122,7 +125,7 @@ def run_part(name: str, part: specs.Part, arguments: argparse.Namespace, scratch
         report = reports / ("report.json" if number == 1 else f"report-{number}.json")
         print(f"    {count} specs; the log is {report.with_suffix('.log')}", flush=True)
         options = [f"--procs={min(arguments.procs or part.procs, count)}", f"--timeout={part.time_limit}"]
-        return ginkgo(report, kubeconfig, nodes, [*selection, *options, "--randomize-all", *filters])
+        return ginkgo(report, kubeconfig, part, [*selection, *options, "--randomize-all", *filters])
 
     def run_named(names: set[str]) -> list[specs.Spec]:
         return run_specs(len(names), [f"--focus={re.escape(spec)}$" for spec in names])
@@ -142,7 +145,7 @@ def run(parts: dict[str, specs.Part], arguments: argparse.Namespace, scratch: Pa
     with registry.running(scratch):
         print("==> building the images", flush=True)
         runs_kernel_specs = bool(arguments.focus) or any(part.cluster == "emulated" for part in parts.values())
-        hosts = fill_registry(scratch, with_storage_servers=runs_kernel_specs)
+        hosts = fill_registry(scratch, with_kernel_images=runs_kernel_specs)
         for name, part in parts.items():
             started = time.monotonic()
             counts = run_part(name, part, arguments, scratch, hosts)

@@ -29,7 +29,7 @@ else
     if [ "$1" = selinux ]; then
         packages+=(selinux-policy-default)
     else
-        packages+=(systemd systemd-sysv dbus apparmor crun nfs-common open-iscsi procps sudo xfsprogs)
+        packages+=(systemd systemd-sysv dbus crun nfs-common open-iscsi procps sudo xfsprogs)
     fi
     cp -a "$2" root
     cp /etc/resolv.conf root/etc/resolv.conf

@@ -1,4 +1,4 @@
-"""Stand-ins for the suite's NFS and iSCSI servers. Both configure the node's kernel from a privileged pod."""
+"""Stand-ins for the suite's images that configure the node's kernel: NFS and iSCSI servers, and an AppArmor loader."""
 
 from pathlib import Path
 
@@ -44,6 +44,11 @@ trap 'echo 0 > enable; rm lun/lun_0/disk "$disk"; rmdir lun/lun_0 np/* "$PWD" "$
 echo 'iscsi target started'
 sleep 86400 & wait
 """
+APPARMOR_LOADER = """#!/bin/sh -e
+apparmor_parser --replace --skip-cache /profiles/*
+trap 'exit 0' TERM
+sleep 86400 & wait
+"""
 
 
 def build(root: Path) -> dict[str, Image]:
@@ -60,6 +65,7 @@ def build(root: Path) -> dict[str, Image]:
     nfs.directory("/run/rpcbind")
     iscsi = Layer(root).programs("/usr/sbin/mke2fs")
     return {
+        "e2e-test-images/apparmor-loader": server(Layer(root).programs("/usr/sbin/apparmor_parser"), APPARMOR_LOADER),
         "e2e-test-images/volume/nfs": server(nfs, NFS_SERVER, "netconfig", "passwd", "protocols", "rpc", "services"),
         "e2e-test-images/volume/iscsi": server(iscsi, ISCSI_SERVER, "mke2fs.conf"),
         # Provisions nothing. Every spec of the NFS driver waits for this pod, also if its volume is static.
