@@ -71,25 +71,26 @@ async fn check(cx: &PluginContext, request: &AdmissionRequest<'_>, permission: P
         Permission::Driver { name, .. } => ("driver", namespace, name, &["arbitrary-node:"][..]),
     };
     let verbs = Vec::from_iter(prefixes.iter().map(|prefix| format!("{prefix}{verb}")));
+    let mut denial = String::new();
     for verb in &verbs {
         let wanted = RequestAttributes::for_resource(verb, (GROUP, "v1", "resourceclaims"));
         let wanted = wanted.with_subresource(subresource).named(namespace, name);
         if cx.authorizers.authorize(request.user, &wanted).await.is_allowed() {
             return None;
         }
+        denial = types::errors::forbidden(request.user, &wanted, "").message;
     }
-    let user = &request.user.name;
     Some(match permission {
         Permission::Binding => FieldError::forbidden(
             "status.allocation",
             format!(
-                "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: user {user:?} lacks it at the cluster scope"
+                "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: {denial}"
             ),
         ),
         Permission::Driver { .. } => FieldError::forbidden(
             "status.devices",
             format!(
-                "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission: user {user:?} lacks it for the driver {name:?}",
+                "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission: {denial}",
                 verbs.join(" ")
             ),
         ),

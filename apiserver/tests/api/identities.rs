@@ -203,7 +203,10 @@ async fn new_cluster_enforces_dra_authorization() {
             )
             .await;
         assert!(!code.is_success(), "{status}");
-        status.to_string().contains("resourceclaims/binding")
+        status["message"]
+            .as_str()
+            .unwrap()
+            .contains(r#"cannot patch resource "resourceclaims/binding""#)
     };
     // The binding takes effect a moment after its creation.
     assert!(succeeds_by(Instant::now() + TIMEOUT, is_refused).await);
