@@ -123,7 +123,7 @@ async fn stream(
         return Err(Status::internal(error.to_string()));
     }
     let (pieces, received) = mpsc::channel::<Bytes>(BUFFERED_CHUNKS);
-    daemon::spawn(async move {
+    let reading = daemon::spawn(async move {
         let runtime = containers.runtime.clone();
         let id = seen.id.clone();
         let is_running = move || {
@@ -135,16 +135,19 @@ async fn stream(
                 })
             }
         };
-        tokio::select! {
-            outcome = read(&path, &options, &pieces, is_running) => {
-                if let Err(error) = outcome {
-                    tracing::warn!(%error, log = %path.display(), "cannot read container log");
-                }
-            }
+        let outcome = tokio::select! {
+            outcome = read(&path, &options, &pieces, is_running) => outcome,
             // Ending a finite log early would make it look complete.
-            () = containers.stop.cancelled(), if options.follow => {}
-        }
+            () = containers.stop.cancelled(), if options.follow => Ok(()),
+        };
+        // The log is removed with its container.
+        let error = outcome
+            .err()
+            .filter(|error| error.kind() != std::io::ErrorKind::NotFound)?;
+        tracing::warn!(%error, log = %path.display(), "cannot read container log");
+        Some(Status::internal(format!("cannot read the container's log: {error}")))
     });
+    let failure = futures_util::stream::once(reading).filter_map(|joined| async { joined.ok()?.map(Err) });
     let replies = tokio_stream::wrappers::ReceiverStream::new(received).map(|data| Ok(node::LogsReply { data }));
-    Ok(replies.boxed())
+    Ok(replies.chain(failure).boxed())
 }

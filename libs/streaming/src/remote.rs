@@ -241,7 +241,7 @@ async fn read_sizes(mut reader: SpdyReader, input: mpsc::Sender<CommandInput>) {
     }
 }
 
-/// Ends with a status even if the sender is dropped without one, which clients would take for success.
+/// Clients treat a missing status as success, so a dropped sender yields a failure.
 async fn next_output(output: &mut mpsc::Receiver<CommandOutput>) -> CommandOutput {
     output.recv().await.unwrap_or_else(|| {
         let status = serde_json::json!({

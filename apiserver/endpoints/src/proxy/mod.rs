@@ -172,12 +172,16 @@ fn relay_response(
     let guard = info
         .is_long_running()
         .then(|| state.metrics.long_running(&state.registry, info));
-    let until = state.shutdown.token().cancelled_owned();
     let frames = TryStreamExt::map_err(BodyStream::new(content), BodyError::from).map(move |frame| {
         let _counted = &guard;
         frame
     });
-    let mut body: Body = StreamBody::new(frames.take_until(until)).boxed_unsync();
+    // Clients resume these two. Any other response would look complete if it ended cleanly at shutdown.
+    let mut body: Body = if info.attributes.verb == "watch" || info.query.flag("follow") == Some(true) {
+        StreamBody::new(frames.take_until(state.shutdown.token().cancelled_owned())).boxed_unsync()
+    } else {
+        StreamBody::new(frames).boxed_unsync()
+    };
     if let Some(rewrite) = &hop.rewrite {
         for name in CORS {
             parts.headers.remove(*name);

@@ -49,8 +49,7 @@ impl LogSocket {
             return response;
         }
         let text = self.accepted.protocol == BASE64;
-        // An empty first message signals that the connection is established. A broken stream ends like a complete one,
-        // as over HTTP.
+        // An empty first message signals that the connection is established. A broken stream ends like a complete one.
         let pieces = response.into_body().into_data_stream();
         let pieces = pieces
             .take_while(|piece| ready(piece.is_ok()))
