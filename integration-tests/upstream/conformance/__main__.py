@@ -97,7 +97,8 @@ def ginkgo(report: Path, kubeconfig: Path, part: specs.Part, options: list[str])
         # The suite assumes that Debian has no AppArmor.
         command.append("--node-os-distro=ubuntu")
     with report.with_suffix(".log").open("w") as log:
-        process = subprocess.Popen(command, stdout=log, stderr=log)
+        # Without a discovery cache: `kubectl explain` does not refresh one that lacks a new CRD's short name.
+        process = subprocess.Popen(command, env={**os.environ, "KUBECACHEDIR": os.devnull}, stdout=log, stderr=log)
         while True:
             try:
                 process.wait(60)
