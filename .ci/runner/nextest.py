@@ -1,5 +1,6 @@
 """Builds and runs the Rust tests."""
 
+import fcntl
 import json
 import os
 import subprocess
@@ -30,7 +31,10 @@ def index_binaries() -> None:
     REPORTS_DIR.mkdir(parents=True, exist_ok=True)
     listing = ["nextest", "list", "--workspace", "--list-type=binaries-only", "--message-format=json"]
     for path, arguments in ((BINARIES, listing), (METADATA, ["metadata", "--format-version=1", "--no-deps"])):
-        path.write_bytes(subprocess.check_output(["cargo", *arguments, "--locked"], cwd=ROOT))
+        # Another run may be reading it.
+        temporary = path.with_suffix(f".{os.getpid()}")
+        temporary.write_bytes(subprocess.check_output(["cargo", *arguments, "--locked"], cwd=ROOT))
+        temporary.replace(path)
 
 
 def binary_path(binary_id: str) -> str:
@@ -50,11 +54,18 @@ def count(tests: str, ignored: bool) -> int:
 def run(name: str, tests: str, part: Part, env: Mapping[str, str], *options: str) -> list[TestResult]:
     """Keeps the JUnit report as NAME.xml. A failed test is a result; any other failure, such as an empty selection, raises."""
     report = REPORTS_DIR / part.profile / "junit.xml"
-    report.unlink(missing_ok=True)
     command = ["cargo", "nextest", "run", f"--profile={part.profile}", "--no-tests=fail"]
     command += [*selection(tests, part.ignored), *options]
-    status = subprocess.call(command, cwd=ROOT, env={**env, **os.environ})
-    results = parse_junit(report.replace(REPORTS_DIR / f"{name}.xml").read_text()) if report.exists() else []
+    with (REPORTS_DIR / "run.lock").open("w") as lock:
+        # Runs in one clone share the report's path.
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            print("waiting for another test run in this clone", flush=True)
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        report.unlink(missing_ok=True)
+        status = subprocess.call(command, cwd=ROOT, env={**env, **os.environ})
+        results = parse_junit(report.replace(REPORTS_DIR / f"{name}.xml").read_text()) if report.exists() else []
     if not results or (status != 0 and all(result.passed for result in results)):
         raise subprocess.CalledProcessError(status, "cargo nextest run")
     return results
