@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use daemon::request_first::RequestFirstStream;
 use daemon::tls::ClientStream;
 use futures_util::future::BoxFuture;
 use http::Uri;
@@ -117,7 +118,10 @@ impl EgressConnector {
         }
         match tls {
             true => handshake(stream, host, if offer_h2 { &self.pooled } else { &self.plain }).await,
-            false => Ok(EgressConnection { io: stream, h2: false }),
+            false => Ok(EgressConnection {
+                io: Box::new(RequestFirstStream::new(stream)),
+                h2: false,
+            }),
         }
     }
 

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use daemon::request_first::RequestFirstStream;
 use foldhash::HashMap;
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
@@ -190,13 +191,8 @@ impl ConnectionPool {
         &self,
         to: SocketAddr,
     ) -> Result<http1::SendRequest<BackendBody>, Box<dyn std::error::Error + Send + Sync>> {
-        let stream = TokioIo::new(
-            self.secure(
-                EarlyResponseStream::new(DeadPeerStream::new(connect_tcp(to).await?)),
-                false,
-            )
-            .await?,
-        );
+        let stream = EarlyResponseStream::new(DeadPeerStream::new(connect_tcp(to).await?));
+        let stream = TokioIo::new(self.secure(RequestFirstStream::new(stream), false).await?);
         let (sender, connection) = http1::Builder::new()
             .max_headers(crate::headers::MAX_FIELDS)
             .handshake(stream)

@@ -1,6 +1,7 @@
 //! HTTP and HTTPS GET requests for probes and lifecycle hooks, following redirects.
 
 use super::handler::{Result, failed};
+use daemon::request_first::RequestFirstStream;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -127,7 +128,7 @@ pub(super) async fn get(mut probe_url: ProbeUrl, mut headers: Vec<(String, Strin
 async fn get_one(probe_url: &ProbeUrl, headers: &[(String, String)]) -> Result<ProbeResponse> {
     let stream = connect(&probe_url.host, probe_url.port, Duration::from_secs(3600)).await?;
     if !probe_url.tls {
-        return exchange(TokioIo::new(stream), probe_url, headers).await;
+        return exchange(TokioIo::new(RequestFirstStream::new(stream)), probe_url, headers).await;
     }
     let name = ServerName::try_from(probe_url.host.clone()).map_err(failed)?;
     let stream = connector()?.connect(name, stream).await.map_err(failed)?;

@@ -26,6 +26,7 @@ pub mod malloc;
 pub mod metrics;
 pub mod notify;
 pub mod pem;
+pub mod request_first;
 mod shutdown;
 mod slis;
 pub mod tables;
