@@ -200,9 +200,15 @@ impl Cluster {
 impl Cluster {
     /// Kills a daemon with SIGKILL and waits until it has exited.
     pub fn kill(&self, node: &str, daemon: &str) {
+        self.stop_with(node, daemon, "-KILL", || ());
+    }
+
+    /// Signals a daemon, runs `meanwhile`, and waits for the daemon to exit.
+    pub fn stop_with(&self, node: &str, daemon: &str, signal: &str, meanwhile: impl FnOnce()) {
         let pid = self.pid(node, daemon).to_string();
-        let killed = Command::new("kill").args(["-9", &pid]).status().expect("run kill");
+        let killed = Command::new("kill").args([signal, &pid]).status().expect("run kill");
         assert!(killed.success(), "kill {daemon} of {node}");
+        meanwhile();
         eventually("it is gone", || !Path::new("/proc").join(&pid).join("exe").exists());
     }
 }

@@ -34,7 +34,7 @@ type Phase = (&'static str, fn(&Cluster));
 
 #[test]
 fn single_node_cluster_serves_kubectl() {
-    let phases: [Phase; 24] = [
+    let phases: [Phase; 25] = [
         ("discovery and versions", inspect::discovery),
         ("a node as people see it", inspect::node),
         ("output formats and selectors", inspect::formats),
@@ -61,6 +61,7 @@ fn single_node_cluster_serves_kubectl() {
         ("what is used, and an autoscaler that follows it", usage::usage),
         ("nothing to complain of", inspect::logs),
         ("restarts disturb nothing", restarts::daemons),
+        ("interrupted streams do not look complete", restarts::streams),
         ("a node is drained, within disruption budgets", workloads::drain),
     ];
     run(&Cluster::start(1, 1), &phases);
