@@ -147,7 +147,10 @@ async fn stream(
         tracing::warn!(%error, log = %path.display(), "cannot read container log");
         Some(Status::internal(format!("cannot read the container's log: {error}")))
     });
-    let failure = futures_util::stream::once(reading).filter_map(|joined| async { joined.ok()?.map(Err) });
+    let failure = futures_util::stream::once(reading).filter_map(|joined| async {
+        let failure = joined.unwrap_or_else(|error| Some(Status::internal(format!("the log reader failed: {error}"))));
+        failure.map(Err)
+    });
     let replies = tokio_stream::wrappers::ReceiverStream::new(received).map(|data| Ok(node::LogsReply { data }));
     Ok(replies.chain(failure).boxed())
 }

@@ -188,8 +188,7 @@ pub(crate) async fn logs(
         let _counted = (&gauge, &permit);
         reply.map(|LogsReply { data }| data).map_err(BodyError::from)
     });
-    // A following client would block the shutdown. Ending a finite log early would make it look complete.
-    let body = if flag("follow") {
+    let body = if info.ends_at_shutdown() {
         stream(chunks.take_until(state.shutdown.token().cancelled_owned()))
     } else {
         stream(chunks)

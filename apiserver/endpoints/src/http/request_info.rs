@@ -35,6 +35,12 @@ impl RequestInfo {
         self.attributes.is_long_running()
     }
 
+    /// Whether the response ends cleanly at shutdown. Clients resume watches and followed logs, but any other response
+    /// would look complete.
+    pub(crate) fn ends_at_shutdown(&self) -> bool {
+        self.attributes.verb == "watch" || self.query.flag("follow") == Some(true)
+    }
+
     fn parse_resource(&mut self, method: &Method, path: &str) {
         let mut parts: Vec<&str> = path.trim_matches('/').split('/').collect();
         let a = &mut self.attributes;

@@ -176,8 +176,7 @@ fn relay_response(
         let _counted = &guard;
         frame
     });
-    // Clients resume these two. Any other response would look complete if it ended cleanly at shutdown.
-    let mut body: Body = if info.attributes.verb == "watch" || info.query.flag("follow") == Some(true) {
+    let mut body: Body = if info.ends_at_shutdown() {
         StreamBody::new(frames.take_until(state.shutdown.token().cancelled_owned())).boxed_unsync()
     } else {
         StreamBody::new(frames).boxed_unsync()
