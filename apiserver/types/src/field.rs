@@ -358,31 +358,36 @@ impl<'a> FieldCursor<'a> {
 
     /// Reports each element, or its field `name`, that equals an earlier one. An absent value counts as `""`.
     pub fn no_duplicates(&self, errors: &mut ErrorList, name: &str) {
-        self.for_each_duplicate(name, |_, field, value| field.duplicate_of(errors, value, ""));
+        self.for_each_duplicate(name, |_| true, |_, field, value| field.duplicate_of(errors, value, ""));
     }
 
     /// Like [`Self::no_duplicates`], but empty values may repeat.
     pub fn no_duplicates_unless_empty(&self, errors: &mut ErrorList, name: &str) {
-        self.for_each_duplicate(name, |_, field, value| {
-            if !field.is_empty() {
-                field.duplicate_of(errors, value, "");
-            }
-        });
+        self.for_each_duplicate(
+            name,
+            |field| !field.is_empty(),
+            |_, field, value| field.duplicate_of(errors, value, ""),
+        );
     }
 
     /// Like [`Self::no_duplicates`], but the error has the element's path, as for the key of a list map.
     pub fn no_duplicate_keys(&self, errors: &mut ErrorList, name: &str) {
-        self.for_each_duplicate(name, |item, _, value| item.duplicate_of(errors, value, ""));
+        self.for_each_duplicate(name, |_| true, |item, _, value| item.duplicate_of(errors, value, ""));
     }
 
     /// `report` gets the element, its field `name` and that field's value.
-    fn for_each_duplicate(&self, name: &str, mut report: impl FnMut(&FieldCursor<'_>, &FieldCursor<'_>, Value)) {
+    fn for_each_duplicate(
+        &self,
+        name: &str,
+        is_compared: fn(&FieldCursor<'_>) -> bool,
+        mut report: impl FnMut(&FieldCursor<'_>, &FieldCursor<'_>, Value),
+    ) {
         let mut seen = std::collections::HashSet::new();
         let missing = Value::from("");
         for item in self.items() {
             let field = if name.is_empty() { item } else { item.get(name) };
             let value = if field.exists() { field.value } else { &missing };
-            if !seen.insert(value.to_string()) {
+            if is_compared(&field) && !seen.insert(value.to_string()) {
                 report(&item, &field, value.clone());
             }
         }
