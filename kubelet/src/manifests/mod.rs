@@ -38,6 +38,12 @@ struct LoadedManifest {
     pods: Vec<Arc<Pod>>,
 }
 
+struct ManifestScan {
+    pods: BTreeMap<StaticPodKey, Arc<Pod>>,
+    /// Whether every source could be listed.
+    is_complete: bool,
+}
+
 /// Watches manifest paths, each a directory or a single file.
 pub struct StaticPodSource {
     sources: Vec<(PathBuf, ManifestOrigin)>,
@@ -47,8 +53,6 @@ pub struct StaticPodSource {
     chosen: BTreeMap<StaticPodKey, PathBuf>,
     failure_log: FailureLog,
     copies: FailureLog,
-    /// Whether the last scan could list every source.
-    is_complete: bool,
     is_scanned: watch::Sender<bool>,
 }
 
@@ -71,7 +75,6 @@ impl StaticPodSource {
                 "a static pod is defined in two files, and only the first is used",
                 "keep copies in another directory, or give them a name that starts with a dot",
             ),
-            is_complete: false,
             is_scanned: watch::Sender::new(false),
         }
     }
@@ -106,7 +109,7 @@ impl StaticPodSource {
             let Ok((this, wanted)) = scanned else { return };
             slow_scans.succeeded();
             self = this;
-            for step in plan_actions(&wanted, &running, &pods.uids()) {
+            for step in plan_actions(&wanted.pods, &running, &pods.uids()) {
                 match step {
                     StaticPodAction::End(pod) => pods.handle_deletion(&pod),
                     StaticPodAction::Forget(key) => drop(running.remove(&key)),
@@ -117,7 +120,7 @@ impl StaticPodSource {
                 }
             }
             mirrors.set_static_pods(running.clone());
-            if self.is_complete {
+            if wanted.is_complete {
                 self.is_scanned.send_replace(true);
             }
             let pause = tokio::time::sleep(period.min(POLL_INTERVAL));
@@ -126,14 +129,14 @@ impl StaticPodSource {
     }
 
     /// Rereads changed files and returns the desired pods.
-    fn scan(mut self) -> (Self, BTreeMap<StaticPodKey, Arc<Pod>>) {
+    fn scan(mut self) -> (Self, ManifestScan) {
         let mut problems = Vec::new();
-        self.is_complete = true;
+        let mut is_complete = true;
         for (source_path, origin) in self.sources.clone() {
             match list(&source_path) {
                 Ok(listed) => problems.extend(self.read(&source_path, origin, listed)),
                 Err(error) => {
-                    self.is_complete = false;
+                    is_complete = false;
                     problems.push(format!("{}: {error}", source_path.display()));
                 }
             }
@@ -177,7 +180,13 @@ impl StaticPodSource {
         if !is_copied {
             self.copies.succeeded();
         }
-        (self, wanted)
+        (
+            self,
+            ManifestScan {
+                pods: wanted,
+                is_complete,
+            },
+        )
     }
 
     /// Rereads the changed files under `source_path` and returns their errors.
@@ -353,17 +362,17 @@ mod tests {
         let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec: {containers: [{name: c, image: i}]}\n";
         std::fs::write(source_path.join("a.yaml"), text)?;
         let (manifests, wanted) = StaticPodSource::new(Some(&source_path), None, "n").scan();
-        assert_eq!(wanted.len(), 1);
+        assert_eq!(wanted.pods.len(), 1);
         // A symlink loop is unreadable even for root.
         std::fs::rename(&source_path, &aside)?;
         std::os::unix::fs::symlink(&source_path, &source_path)?;
         let (manifests, still) = manifests.scan();
-        assert_eq!(still, wanted);
-        assert!(!manifests.is_complete);
+        assert_eq!(still.pods, wanted.pods);
+        assert!(!still.is_complete);
         std::fs::remove_file(&source_path)?;
-        let (manifests, wanted) = manifests.scan();
+        let (_, wanted) = manifests.scan();
         assert!(
-            manifests.is_complete && wanted.is_empty(),
+            wanted.is_complete && wanted.pods.is_empty(),
             "a missing directory is empty"
         );
         Ok(())
@@ -378,8 +387,8 @@ mod tests {
             );
             std::fs::write(directory.path().join(name), text)
         };
-        let image = |wanted: &BTreeMap<StaticPodKey, Arc<Pod>>| {
-            let pod = wanted.values().next()?;
+        let image = |wanted: &ManifestScan| {
+            let pod = wanted.pods.values().next()?;
             pod.spec.as_ref()?.containers.first()?.image.clone()
         };
         write("web.yaml", "old")?;
@@ -407,8 +416,7 @@ mod tests {
         write(".c.yaml.swp", &good("c"))?;
         std::fs::create_dir(directory.path().join("d"))?;
         write("e", &good("a"))?;
-        let names =
-            |wanted: &BTreeMap<StaticPodKey, Arc<Pod>>| wanted.keys().map(|(_, name)| name.clone()).collect::<Vec<_>>();
+        let names = |wanted: &ManifestScan| wanted.pods.keys().map(|(_, name)| name.clone()).collect::<Vec<_>>();
         let (manifests, wanted) = StaticPodSource::new(Some(directory.path()), None, "n").scan();
         assert_eq!(names(&wanted), ["a-n"]);
         write("b.json", &good("b"))?;
