@@ -1,12 +1,12 @@
 """Builds and runs the Rust tests."""
 
-import fcntl
 import json
 import os
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
+from .locks import file_lock
 from .parts import Part
 from .paths import REPORTS_DIR, ROOT, TARGET_DIR
 from .report import TestResult, parse_junit
@@ -56,13 +56,8 @@ def run(name: str, tests: str, part: Part, env: Mapping[str, str], *options: str
     report = REPORTS_DIR / part.profile / "junit.xml"
     command = ["cargo", "nextest", "run", f"--profile={part.profile}", "--no-tests=fail"]
     command += [*selection(tests, part.ignored), *options]
-    with (REPORTS_DIR / "run.lock").open("w") as lock:
-        # Runs in one clone share the report's path.
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            print("waiting for another test run in this clone", flush=True)
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    # Runs in one clone share the report's path.
+    with file_lock(REPORTS_DIR / "run.lock"):
         report.unlink(missing_ok=True)
         status = subprocess.call(command, cwd=ROOT, env={**env, **os.environ})
         results = parse_junit(report.replace(REPORTS_DIR / f"{name}.xml").read_text()) if report.exists() else []

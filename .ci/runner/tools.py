@@ -3,7 +3,6 @@
 A test finds one by its name with `testing::tool`. Debian packages that are installed system-wide are in deploy/install-packages.
 """
 
-import fcntl
 import hashlib
 import os
 import shutil
@@ -13,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from .locks import file_lock
 from .paths import ROOT, TOOLS_DIR
 
 RELEASES = (
@@ -370,8 +370,7 @@ def install(name: str, tool: Tool | None = None) -> Path:
     directory = TOOLS_DIR / name
     TOOLS_DIR.mkdir(parents=True, exist_ok=True)
     # Another clone may be installing the same tool.
-    with (TOOLS_DIR / f"{name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with file_lock(TOOLS_DIR / f"{name}.lock"):
         if is_installed(name, tool):
             return directory
         environment = go_environment() if tool.needs_go else dict(os.environ)

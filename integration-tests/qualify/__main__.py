@@ -28,7 +28,6 @@ def require_clean(commit: str) -> None:
 def run_suite(name: str, arguments: list[str], commit: str) -> results.Attempt:
     log = DIRECTORY / f"{name.replace('/', '-')}-{time.strftime('%Y%m%dT%H%M%S')}.log"
     outcome_file = log.with_suffix(".json")
-    outcome_file.unlink(missing_ok=True)
     environment = {**suites.clean_environment(os.environ), FILE_VARIABLE: str(outcome_file), "KEELSON_MAX_FLAKY": "3"}
     print(f"    make {' '.join(arguments)}; the log is {log}", flush=True)
     started = time.monotonic()

@@ -1,12 +1,12 @@
 """The recorded runs of the suites, which of them remain, and their table."""
 
-import fcntl
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from runner.locks import file_lock
 from runner.outcome import Outcome
 
 HEADER = ("Suite", "Commit", "Result", "Passed", "Failed", "Skipped", "Excluded", "Minutes")
@@ -56,8 +56,7 @@ def with_attempt(earlier: list[Attempt], attempt: Attempt) -> list[Attempt]:
 
 def record(path: Path, suite: str, attempt: Attempt) -> list[Attempt]:
     """Returns the suite's attempts. Other processes may record other suites at the same time."""
-    with path.with_suffix(".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with file_lock(path.with_suffix(".lock")):
         results = load(path)
         results[suite] = with_attempt(on_commit(results, suite, attempt.commit), attempt)
         save(results, path)
@@ -67,13 +66,8 @@ def record(path: Path, suite: str, attempt: Attempt) -> list[Attempt]:
 @contextmanager
 def claim(path: Path, suite: str, known: Results) -> Iterator[bool]:
     """Yields False if another process is running the suite, or has run it since `known` was loaded."""
-    with path.with_name(f"{suite.replace('/', '-')}.lock").open("w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            yield False
-        else:
-            yield load(path).get(suite) == known.get(suite)
+    with file_lock(path.with_name(f"{suite.replace('/', '-')}.lock"), wait=False) as is_held:
+        yield is_held and load(path).get(suite) == known.get(suite)
 
 
 def remaining(suites: list[str], results: Results, commit: str) -> list[str]:
