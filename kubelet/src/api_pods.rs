@@ -106,6 +106,7 @@ impl ApiPodSource {
         for pod in earlier.iter().filter(|pod| !is_cached(pod)) {
             self.pods.handle_deletion(pod);
         }
+        self.pods.set_unconfirmed(false);
         self.checkpoint.retain::<Pod>(|key| cache.get(key).is_some());
         // Until the first scan, a running static pod and its mirror pod look like orphans.
         if let Some(mut scanned) = self.static_pods_scanned {
@@ -152,6 +153,7 @@ fn resume_from_checkpoint(checkpoint: &ObjectCheckpoint, pods: &Arc<PodManager>)
             "the API server is unreachable; resuming pods from the checkpoint"
         );
     }
+    pods.set_unconfirmed(!earlier.is_empty());
     earlier.iter().for_each(|pod| pods.update(from_api(pod)));
     if !earlier.is_empty() {
         pods.mark_synced();

@@ -267,6 +267,12 @@ impl DraManager {
             let _lock = self.claim_locks.acquire(uid.clone()).await;
             let entry = self.prepared.lock().0.get(&uid).cloned().unwrap_or_default();
             if entry.pods.len() == 1 {
+                // A call that fails may have taken effect, so a pod that joins the claim must prepare it again.
+                if entry.pending_drivers().len() < entry.drivers().count() {
+                    self.update_checkpoint(|prepared| {
+                        prepared.0.entry(uid.clone()).and_modify(ClaimInfo::mark_unprepared);
+                    })?;
+                }
                 for name in entry.drivers() {
                     self.unprepare(&uid, &entry, name).await?;
                 }

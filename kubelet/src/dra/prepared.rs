@@ -48,6 +48,10 @@ impl ClaimInfo {
         self.drivers.insert(driver.to_owned(), Some(devices));
     }
 
+    pub(super) fn mark_unprepared(&mut self) {
+        self.drivers.values_mut().for_each(|devices| *devices = None);
+    }
+
     /// The devices for a request, or for all if `request` is empty, each with its driver.
     pub(super) fn devices(&self, request: &str) -> Vec<(String, Device)> {
         let devices = self

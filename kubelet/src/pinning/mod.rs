@@ -211,6 +211,11 @@ impl PinningManager {
         outcome
     }
 
+    /// UIDs of the pods that have an assignment.
+    pub(crate) fn pods(&self) -> Vec<String> {
+        self.assignments.borrow().keys().cloned().collect()
+    }
+
     /// Releases the assignments of pods for which `keeps` is false.
     pub(crate) fn retain_pods(&self, keeps: impl Fn(&str) -> bool) {
         self.assignments.send_if_modified(|all| {

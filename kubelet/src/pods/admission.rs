@@ -59,18 +59,18 @@ impl PodAdmitter {
     }
 
     fn try_admit<E>(&self, pod: &Arc<Pod>, admit: impl FnOnce(Vec<&Pod>) -> Result<(), E>) -> Result<(), E> {
-        // Ignore force-deleted pods: their controller has already created a replacement, and would keep doing so if
-        // that were rejected.
-        let gone = self.pod_workers.deleted_uids();
+        let inactive = self.pod_workers.inactive_uids();
         self.admitted.try_insert(pod, |mut others| {
-            others.retain(|other| !gone.contains(other.uid()));
+            others.retain(|other| !inactive.contains(other.uid()));
             admit(others)
         })
     }
 
     /// Preempts other pods so that a critical pod fits. Returns whether they terminated.
     pub(super) async fn preempt_for(&self, pod: &Pod, node: &Node) -> bool {
-        let others = self.admitted.list();
+        let inactive = self.pod_workers.inactive_uids();
+        let mut others = self.admitted.list();
+        others.retain(|other| !inactive.contains(other.uid()));
         let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
         let Some(victims) = admit::preempt::victims(pod, &others, &self.allocatable(node)) else {
             return false;
@@ -103,11 +103,5 @@ impl PodAdmitter {
 
     pub(super) fn features(&self) -> RuntimeFeatures {
         self.features.borrow().clone().unwrap_or_default()
-    }
-
-    /// Releases a terminated pod's resources.
-    pub(super) fn release(&self, uid: &str) {
-        self.devices.retain_pods(|other| other != uid);
-        self.admitted.remove(uid);
     }
 }

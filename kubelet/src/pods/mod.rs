@@ -80,6 +80,7 @@ use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 pub(crate) use stop::MIN_GRACE_SECONDS;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -156,8 +157,20 @@ pub struct PodWorkerDeps {
 impl PodWorkerDeps {
     /// Releases a terminated pod's CPUs, devices and share of the node.
     fn release(&self, uid: &str) {
+        self.release_cpus_and_devices(uid);
+        self.admission.admitted.remove(uid);
+    }
+
+    fn release_cpus_and_devices(&self, uid: &str) {
         self.pinning.retain_pods(|other| other != uid);
-        self.admission.release(uid);
+        self.devices.retain_pods(|other| other != uid);
+    }
+
+    /// Whether deleted pods may still hold resources that the scheduler regards as free.
+    fn has_stale_allocations(&self) -> bool {
+        let workers = &self.admission.pod_workers;
+        workers.has_unconfirmed_pods.load(Ordering::Acquire)
+            || self.pinning.pods().iter().any(|uid| !workers.is_active(uid))
     }
 
     /// The node's addresses, the primary one first.
@@ -248,6 +261,13 @@ impl PodManager {
     pub async fn follow_subnets(self: Arc<Self>) {
         let wake_all = || self.uids().iter().for_each(|uid| self.pod_workers.wake(uid));
         self.deps.subnets.watch(wake_all, self.stop.clone()).await;
+    }
+
+    /// Set while pods from the checkpoint have not been compared with the API server's. No pod is rejected meanwhile.
+    pub fn set_unconfirmed(&self, is_unconfirmed: bool) {
+        self.pod_workers
+            .has_unconfirmed_pods
+            .store(is_unconfirmed, Ordering::Release);
     }
 
     /// Records that all of the node's pods have been passed to [`Self::update`].

@@ -12,7 +12,8 @@ use api::features::Feature;
 use jiff::Timestamp;
 
 impl PodWorker {
-    /// Generates the status, submits it if it changed, and returns the phase.
+    /// Generates the status, submits it if it changed, and returns the phase. A terminal phase frees the pod's resources
+    /// for the scheduler, so it is submitted only when the pod is `over`.
     pub(super) fn publish_status(&mut self, now: Timestamp, over: bool) -> String {
         let reported = self
             .pod
@@ -34,7 +35,8 @@ impl PodWorker {
         if let Some(TerminationCause::Refused((reason, message))) = self.stage.termination_cause() {
             let generation = self.pod.metadata.generation;
             let next = status::rejected(base, generation, qos(&self.pod), self.first_seen, (reason, message));
-            return self.submit_status(next);
+            self.submit_status(next);
+            return "Failed".to_owned();
         }
         let pod = with_status(&self.pod, base);
         let readiness = self.probes.readiness(&self.observed);
@@ -56,7 +58,13 @@ impl PodWorker {
         if let Some(eviction) = eviction.filter(|eviction| eviction.disrupts && over) {
             conditions::add_disruption_condition(&mut next, &eviction.message, now);
         }
-        self.submit_status(next)
+        let phase = next.phase.clone().unwrap_or_default();
+        if !over && matches!(phase.as_str(), "Succeeded" | "Failed") {
+            let previous = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+            next.phase = Some(previous.unwrap_or("Pending").to_owned());
+        }
+        self.submit_status(next);
+        phase
     }
 
     /// Sets the containers' `allocatedResourcesStatus`. It keeps its last value once the devices are released.
@@ -78,11 +86,8 @@ impl PodWorker {
         }
     }
 
-    /// Submits a status and returns its phase.
-    fn submit_status(&mut self, mut next: PodStatus) -> String {
+    fn submit_status(&mut self, mut next: PodStatus) {
         status::sort_containers(&mut next);
-        let phase = next.phase.clone().unwrap_or_default();
         self.reporter.report(&self.pod, next);
-        phase
     }
 }

@@ -5,6 +5,7 @@ use super::status_reporter::with_status;
 use super::worker::{PodWorker, SyncOutcome};
 use super::workers::PodUpdate;
 use crate::cluster::ClusterApiError;
+use crate::dra::DraError;
 use crate::runtime::sandbox::{format_pod, pod_log_directory};
 use crate::runtime::userns;
 use jiff::Timestamp;
@@ -30,6 +31,11 @@ impl PodWorker {
             self.publish_status(Timestamp::now(), false);
             self.stop_unless_grace_shortened(self.grace_period()).await;
             return SyncOutcome::Again;
+        }
+        if let Err(error) = self.release_scheduled_resources().await {
+            self.record_sync_error("unprepare resource claims", &error);
+            self.publish_status(Timestamp::now(), false);
+            return SyncOutcome::Wait(Timestamp::now().checked_add(CLEANUP_RETRY_INTERVAL).ok());
         }
         self.publish_status(Timestamp::now(), true);
         if matches!(self.stage, PodStage::Ending(_)) {
@@ -100,6 +106,15 @@ impl PodWorker {
         }
     }
 
+    /// Releases what the scheduler gives to another pod as soon as it sees the terminal phase.
+    async fn release_scheduled_resources(&self) -> Result<(), DraError> {
+        let uid = self.uid();
+        self.deps.claims.release(&uid).await?;
+        self.deps.release_cpus_and_devices(&uid);
+        self.deps.admission.pod_workers.set_finished(&uid, true);
+        Ok(())
+    }
+
     async fn clean_up(&mut self) -> anyhow::Result<()> {
         let uid = self.uid();
         if let Some(volume_manager) = self.volume_manager.take() {
@@ -108,7 +123,6 @@ impl PodWorker {
         self.deps.volumes.release(&uid).await?;
         self.remove_cgroup().await?;
         userns::release(&self.deps.node.root.join("pods"), &uid)?;
-        self.deps.claims.release(&uid).await?;
         self.deps.release(&uid);
         Ok(())
     }

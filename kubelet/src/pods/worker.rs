@@ -37,6 +37,7 @@ use traces::{Span, SpanKind};
 
 /// How often a deferred resize or an assignment of CPUs is retried, since capacity may have been freed.
 const RESIZE_RETRY_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
+const ADMISSION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) enum SyncOutcome {
@@ -283,6 +284,10 @@ impl PodWorker {
 
     /// Runs admission and, if it succeeds, the first sync.
     async fn sync_arriving(&mut self) -> SyncOutcome {
+        // The pod may be back after a spurious deletion.
+        self.deps.admission.pod_workers.set_finished(&self.uid(), false);
+        // Read first: they may be released between the rejection and this check.
+        let has_stale_allocations = self.deps.has_stale_allocations();
         // A critical pod may wait for preempted pods.
         let ended = self.termination_requested();
         let outcome = tokio::select! {
@@ -293,6 +298,14 @@ impl PodWorker {
             Ok(Ok(())) => {
                 self.transition(PodStageEvent::Admitted);
                 self.sync_running().await
+            }
+            Ok(Err(refusal)) if has_stale_allocations => {
+                let message = format!(
+                    "Waiting for deleted pods to release their resources: {}",
+                    refusal.message
+                );
+                self.record_warning("AdmissionDeferred", &message);
+                SyncOutcome::Wait(Timestamp::now().checked_add(ADMISSION_RETRY_INTERVAL).ok())
             }
             Ok(Err(refusal)) => {
                 self.record_warning(&refusal.reason, &refusal.message);

@@ -7,6 +7,7 @@ use api::core::v1::Pod;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use tokio::sync::{Notify, watch};
 
 /// The latest known state of a pod's object.
@@ -31,10 +32,20 @@ pub struct PodEviction {
 struct PodWorkerHandle {
     updates: watch::Sender<PodUpdate>,
     changed: Arc<Notify>,
+    /// The pod has stopped, and its phase may be Succeeded or Failed.
+    is_finished: bool,
+}
+
+impl PodWorkerHandle {
+    fn is_active(&self) -> bool {
+        !self.is_finished && !self.updates.borrow().gone
+    }
 }
 
 pub struct PodWorkers {
     workers: Mutex<HashMap<String, PodWorkerHandle>>,
+    /// Whether pods from the checkpoint are running that may have been deleted since.
+    pub(super) has_unconfirmed_pods: AtomicBool,
     metrics: Arc<Metrics>,
 }
 
@@ -42,6 +53,7 @@ impl PodWorkers {
     pub fn new(metrics: Arc<Metrics>) -> Arc<Self> {
         Arc::new(Self {
             workers: Mutex::default(),
+            has_unconfirmed_pods: AtomicBool::new(false),
             metrics,
         })
     }
@@ -64,7 +76,14 @@ impl PodWorkers {
         });
         let woken = Arc::new(Notify::new());
         let changed = woken.clone();
-        workers.insert(uid, PodWorkerHandle { updates, changed });
+        workers.insert(
+            uid,
+            PodWorkerHandle {
+                updates,
+                changed,
+                is_finished: false,
+            },
+        );
         self.update_metrics(&workers);
         Some((receiver, woken))
     }
@@ -115,11 +134,22 @@ impl PodWorkers {
         self.workers.lock().keys().cloned().collect()
     }
 
-    /// UIDs of pods that are still terminating although their object is deleted.
-    pub(super) fn deleted_uids(&self) -> BTreeSet<String> {
+    pub(super) fn set_finished(&self, uid: &str, is_finished: bool) {
+        if let Some(worker) = self.workers.lock().get_mut(uid) {
+            worker.is_finished = is_finished;
+        }
+    }
+
+    pub(super) fn is_active(&self, uid: &str) -> bool {
+        self.workers.lock().get(uid).is_some_and(PodWorkerHandle::is_active)
+    }
+
+    /// UIDs of finished and force-deleted pods. The scheduler no longer counts them, although their cleanup may not be
+    /// done, so admission must not reject their replacements.
+    pub(super) fn inactive_uids(&self) -> BTreeSet<String> {
         let workers = self.workers.lock();
-        let gone = workers.iter().filter(|(_, worker)| worker.updates.borrow().gone);
-        gone.map(|(uid, _)| uid.clone()).collect()
+        let inactive = workers.iter().filter(|(_, worker)| !worker.is_active());
+        inactive.map(|(uid, _)| uid.clone()).collect()
     }
 
     pub fn find(&self, namespace: &str, name: &str) -> Option<Arc<Pod>> {

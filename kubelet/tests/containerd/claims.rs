@@ -111,6 +111,9 @@ async fn answer(request: Request<Incoming>, calls: &DraCallLog) -> Response<Body
     if path == newest.unprepare {
         let unprepare = |message: NodeUnprepareResourcesRequest| {
             note("unprepare", &message.claims);
+            if calls.lock().iter().any(|call| call == "busy") {
+                return Err(Status::unavailable("the device is busy"));
+            }
             let claims = message
                 .claims
                 .into_iter()
@@ -222,7 +225,14 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
         .resource_claims
         .lock()
         .insert("own".into(), ResourceClaim::from_value(claim)?);
+    calls.lock().push("busy".into());
     node.apply(mapped);
+    node.eventually("a retry", || has("unprepare own") > 2).await?;
+    assert!(
+        !is_over(&node.memory.pod("uid-mapped")),
+        "its device must not be allocated again yet"
+    );
+    calls.lock().retain(|call| call != "busy");
     let over = node.until("uid-mapped", "end", is_over).await?;
     assert_eq!(message(&over).as_deref(), Some("other"), "{:#?}", over.status);
     node.delete("uid-mapped", 1).await?;

@@ -264,7 +264,10 @@ async fn exclusive_cpu_leaves_the_shared_pool_while_its_pod_runs() -> anyhow::Re
     for cgroup in [String::new(), container_id(&pinned)] {
         assert_eq!(limit(&node, &pinned, &cgroup, "cpu").filter(|quota| *quota > 0), None);
     }
-    node.delete("uid-pinned", 1).await?;
+    // On a host with two CPUs, the replacement of a force-deleted pod has to wait for that pod's CPU.
+    node.pods.handle_deletion(&pinned);
+    start("replacement", "1").await?;
+    node.delete("uid-replacement", 1).await?;
     node.eventually("whole pool", || cpus(&shared) == all).await?;
     node.delete("uid-shared", 1).await
 }

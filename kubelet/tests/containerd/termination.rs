@@ -142,3 +142,43 @@ async fn deletion_does_not_interrupt_the_start_of_a_container() -> anyhow::Resul
     assert_eq!(state.map(|state| state.exit_code), Some(137));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finished_pod_frees_its_resources_before_its_cleanup_is_done() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    // The cleanup fails for as long as it cannot remove this as a file.
+    let obstacle = node.deps.node.root.join("pods/uid-first/userns");
+    std::fs::create_dir_all(&obstacle)?;
+    let spec = json!({"restartPolicy": "Never",
+        "containers": [{"name": "c", "command": ["sh", "-c", "true"], "resources": {"requests": {"cpu": "2"}}}]});
+    for name in ["first", "second"] {
+        node.apply(pod(name, spec.clone())?);
+        let is_finished = |pod: &Pod| matches!(phase(pod), "Succeeded" | "Failed");
+        let finished = node.until(&format!("uid-{name}"), "exit", is_finished).await?;
+        assert_eq!(phase(&finished), "Succeeded", "{:?}", finished.status);
+    }
+    assert!(
+        node.deps.admission.admitted.get("uid-first").is_some(),
+        "the cleanup is pending"
+    );
+    std::fs::remove_dir(obstacle)?;
+    node.delete("uid-first", 1).await?;
+    node.delete("uid-second", 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_pod_from_the_checkpoint_does_not_get_its_replacement_rejected() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    let spec = json!({"terminationGracePeriodSeconds": 1,
+        "containers": [{"name": "c", "command": ["sleep", "1000"], "resources": {"requests": {"cpu": "2"}}}]});
+    node.pods.set_unconfirmed(true);
+    node.apply(pod("old", spec.clone())?);
+    let old = node.until("uid-old", "readiness", ready).await?;
+    node.apply(pod("new", spec)?);
+    node.eventually("the event", || node.event_message("new", "AdmissionDeferred").is_some())
+        .await?;
+    node.pods.handle_deletion(&old);
+    node.pods.set_unconfirmed(false);
+    node.until("uid-new", "readiness", ready).await?;
+    node.delete("uid-new", 1).await
+}
