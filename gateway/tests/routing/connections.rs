@@ -65,6 +65,21 @@ fn upload_that_waits_for_its_response_is_streamed() {
 }
 
 #[test]
+fn backend_may_respond_before_the_request() {
+    let backend = start_backend("127.0.0.1", |stream| {
+        stream.write_all(b"HTTP/1.0 204 No Content\r\n\r\n").unwrap();
+        read_until(stream, "\r\n\r\n");
+    });
+    let mut world = cluster(&[ingress("web", "a.test/", TIMEOUT)], &[]);
+    world.service("web", None, &[backend]);
+    let gateway = world.serve();
+    // The response wins the race only sometimes.
+    for _ in 0..100 {
+        assert_eq!(head(&send_raw(gateway.port.number(), &get("a.test", "/", ""))).0, "204");
+    }
+}
+
+#[test]
 fn only_safe_requests_are_repeated_when_a_reused_connection_closes() {
     let backend = start_backend("127.0.0.1", |stream| {
         read_until(stream, "\r\n\r\n");
