@@ -84,6 +84,7 @@ endif
 ifdef MINUTES
 export SIMULATION_MINUTES := $(MINUTES)
 endif
+export KEELSON_BUILD_PROFILE := $(PROFILE)
 export KEELSON_FOCUS = $(value FOCUS)
 export KEELSON_FILTER = $(value FILTER)
 

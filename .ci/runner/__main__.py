@@ -71,7 +71,8 @@ class Run:
 
     def run_part(self, name: str, part: Part) -> None:
         env = {**part.env, "KEELSON_QUOTAS_TEST_BINARY": nextest.binary_path("kubelet::quotas")}
-        if part.optimized and "KEELSON_PROGRAMS" not in os.environ:
+        is_optimized = part.optimized or os.environ.get("KEELSON_BUILD_PROFILE") == "release"
+        if is_optimized and "KEELSON_PROGRAMS" not in os.environ:
             env["KEELSON_PROGRAMS"] = str(nextest.build_optimized())
         if part.new_seed:
             env["KEELSON_SEED"] = os.environ.get("KEELSON_SEED", str(int(time.time())))

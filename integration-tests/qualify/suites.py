@@ -22,7 +22,7 @@ def all_suites(commit: str) -> dict[str, list[str]]:
     return {
         "test": ["test"],
         **{
-            f"full/{name}": ["test-full", f"PART={name}", *([seed] if part.new_seed else [])]
+            f"full/{name}": ["test-full", f"PART={name}", *([seed] if part.new_seed else []), OPTIMIZED]
             for name, part in parts.FULL.items()
         },
         **{f"conformance/{name}": ["conformance", f"PART={name}", seed, OPTIMIZED] for name in specs.PARTS},
