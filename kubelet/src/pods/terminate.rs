@@ -5,7 +5,6 @@ use super::status_reporter::with_status;
 use super::worker::{PodWorker, SyncOutcome};
 use super::workers::PodUpdate;
 use crate::cluster::ClusterApiError;
-use crate::dra::DraError;
 use crate::runtime::sandbox::{format_pod, pod_log_directory};
 use crate::runtime::userns;
 use jiff::Timestamp;
@@ -32,17 +31,19 @@ impl PodWorker {
             self.stop_unless_grace_shortened(self.grace_period()).await;
             return SyncOutcome::Again;
         }
-        if let Err(error) = self.release_scheduled_resources().await {
-            self.record_sync_error("unprepare resource claims", &error);
-            self.publish_status(Timestamp::now(), false);
-            return SyncOutcome::Wait(Timestamp::now().checked_add(CLEANUP_RETRY_INTERVAL).ok());
-        }
-        self.publish_status(Timestamp::now(), true);
+        let released = self.release_scheduled_resources().await;
+        // An eviction is not held back for a DRA driver, because a restart of the kubelet would lose it.
+        let has_failed = self
+            .stage
+            .termination_cause()
+            .is_some_and(|cause| cause.failure().is_some());
+        self.publish_status(Timestamp::now(), released.is_ok() || has_failed);
         if matches!(self.stage, PodStage::Ending(_)) {
-            if let Err(error) = self.clean_up().await {
+            if let Err(error) = self.clean_up().await.and(released) {
                 self.record_sync_error("clean up", &error);
                 return SyncOutcome::Wait(Timestamp::now().checked_add(CLEANUP_RETRY_INTERVAL).ok());
             }
+            self.deps.release(&self.uid());
             self.transition(PodStageEvent::Cleared);
         }
         if gone {
@@ -107,11 +108,14 @@ impl PodWorker {
     }
 
     /// Releases what the scheduler gives to another pod as soon as it sees the terminal phase.
-    async fn release_scheduled_resources(&self) -> Result<(), DraError> {
+    async fn release_scheduled_resources(&self) -> anyhow::Result<()> {
         let uid = self.uid();
-        self.deps.claims.release(&uid).await?;
         self.deps.release_cpus_and_devices(&uid);
         self.deps.admission.pod_workers.set_finished(&uid, true);
+        if let Err(error) = self.deps.claims.release(&uid).await {
+            self.record_warning("FailedUnprepareDynamicResources", &error.to_string());
+            return Err(error.into());
+        }
         Ok(())
     }
 
@@ -123,7 +127,6 @@ impl PodWorker {
         self.deps.volumes.release(&uid).await?;
         self.remove_cgroup().await?;
         userns::release(&self.deps.node.root.join("pods"), &uid)?;
-        self.deps.release(&uid);
         Ok(())
     }
 

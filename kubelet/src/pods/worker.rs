@@ -299,7 +299,7 @@ impl PodWorker {
                 self.transition(PodStageEvent::Admitted);
                 self.sync_running().await
             }
-            Ok(Err(refusal)) if has_stale_allocations => {
+            Ok(Err(refusal)) if has_stale_allocations && refusal.depends_on_other_pods() => {
                 let message = format!(
                     "Waiting for deleted pods to release their resources: {}",
                     refusal.message

@@ -232,6 +232,10 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
         !is_over(&node.memory.pod("uid-mapped")),
         "its device must not be allocated again yet"
     );
+    assert!(
+        node.event_message("mapped", "FailedUnprepareDynamicResources")
+            .is_some()
+    );
     calls.lock().retain(|call| call != "busy");
     let over = node.until("uid-mapped", "end", is_over).await?;
     assert_eq!(message(&over).as_deref(), Some("other"), "{:#?}", over.status);

@@ -38,6 +38,10 @@ impl AdmissionRejection {
         self.reason.strip_prefix("OutOf")
     }
 
+    pub(crate) fn depends_on_other_pods(&self) -> bool {
+        self.insufficient_resource().is_some() || matches!(self.reason.as_str(), "NodePorts" | "TopologyAffinityError")
+    }
+
     /// Whether it was caused by the node's labels or taints, which may be stale here.
     pub(crate) fn is_placement_mismatch(&self) -> bool {
         matches!(
