@@ -263,7 +263,7 @@ impl PodManager {
         self.deps.subnets.watch(wake_all, self.stop.clone()).await;
     }
 
-    /// Set while pods from the checkpoint have not been compared with the API server's. No pod is rejected meanwhile.
+    /// Set while pods from the checkpoint have not been compared with the API server's.
     pub fn set_unconfirmed(&self, is_unconfirmed: bool) {
         self.pod_workers
             .has_unconfirmed_pods

@@ -286,7 +286,7 @@ impl PodWorker {
     async fn sync_arriving(&mut self) -> SyncOutcome {
         // The pod may be back after a spurious deletion.
         self.deps.admission.pod_workers.set_finished(&self.uid(), false);
-        // Read first: they may be released between the rejection and this check.
+        // Read before admission, because they may be released just after they have caused a rejection.
         let has_stale_allocations = self.deps.has_stale_allocations();
         // A critical pod may wait for preempted pods.
         let ended = self.termination_requested();
