@@ -192,7 +192,7 @@ impl ConnectionPool {
         to: SocketAddr,
     ) -> Result<http1::SendRequest<BackendBody>, Box<dyn std::error::Error + Send + Sync>> {
         let stream = EarlyResponseStream::new(DeadPeerStream::new(connect_tcp(to).await?));
-        let stream = TokioIo::new(self.secure(RequestFirstStream::new(stream), false).await?);
+        let stream = TokioIo::new(RequestFirstStream::new(self.secure(stream, false).await?));
         let (sender, connection) = http1::Builder::new()
             .max_headers(crate::headers::MAX_FIELDS)
             .handshake(stream)

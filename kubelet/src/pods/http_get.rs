@@ -9,6 +9,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use std::fmt::{Display, Formatter};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 /// The same limit as upstream.
@@ -128,17 +129,18 @@ pub(super) async fn get(mut probe_url: ProbeUrl, mut headers: Vec<(String, Strin
 async fn get_one(probe_url: &ProbeUrl, headers: &[(String, String)]) -> Result<ProbeResponse> {
     let stream = connect(&probe_url.host, probe_url.port, Duration::from_secs(3600)).await?;
     if !probe_url.tls {
-        return exchange(TokioIo::new(RequestFirstStream::new(stream)), probe_url, headers).await;
+        return exchange(stream, probe_url, headers).await;
     }
     let name = ServerName::try_from(probe_url.host.clone()).map_err(failed)?;
     let stream = connector()?.connect(name, stream).await.map_err(failed)?;
-    exchange(TokioIo::new(stream), probe_url, headers).await
+    exchange(stream, probe_url, headers).await
 }
 
-async fn exchange<I>(io: I, probe_url: &ProbeUrl, headers: &[(String, String)]) -> Result<ProbeResponse>
+async fn exchange<S>(stream: S, probe_url: &ProbeUrl, headers: &[(String, String)]) -> Result<ProbeResponse>
 where
-    I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let io = TokioIo::new(RequestFirstStream::new(stream));
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(failed)?;
     let driver = daemon::spawn(connection);
     let mut request = http::Request::get(&probe_url.path);
