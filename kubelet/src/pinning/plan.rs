@@ -31,10 +31,12 @@ pub(crate) enum PinningError {
 }
 
 impl PinningError {
+    pub(crate) const TOPOLOGY_REASON: &str = "TopologyAffinityError";
+
     /// The reason with which the pod is rejected. After other errors it waits, for example for a terminating pod.
     pub(crate) fn rejection_reason(&self) -> Option<&'static str> {
         match self {
-            Self::Topology => Some("TopologyAffinityError"),
+            Self::Topology => Some(Self::TOPOLOGY_REASON),
             Self::SplitCore(..) => Some("SMTAlignmentError"),
             Self::Insufficient(_) | Self::Checkpoint(_) => None,
         }

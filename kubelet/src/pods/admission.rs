@@ -59,18 +59,16 @@ impl PodAdmitter {
     }
 
     fn try_admit<E>(&self, pod: &Arc<Pod>, admit: impl FnOnce(Vec<&Pod>) -> Result<(), E>) -> Result<(), E> {
-        let inactive = self.pod_workers.inactive_uids();
         self.admitted.try_insert(pod, |mut others| {
-            others.retain(|other| !inactive.contains(other.uid()));
+            others.retain(|other| self.pod_workers.is_active(other.uid()));
             admit(others)
         })
     }
 
     /// Preempts other pods so that a critical pod fits. Returns whether they terminated.
     pub(super) async fn preempt_for(&self, pod: &Pod, node: &Node) -> bool {
-        let inactive = self.pod_workers.inactive_uids();
         let mut others = self.admitted.list();
-        others.retain(|other| !inactive.contains(other.uid()));
+        others.retain(|other| self.pod_workers.is_active(other.uid()));
         let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
         let Some(victims) = admit::preempt::victims(pod, &others, &self.allocatable(node)) else {
             return false;

@@ -12,19 +12,14 @@ use api::features::Feature;
 use jiff::Timestamp;
 
 impl PodWorker {
-    /// Generates the status, submits it if it changed, and returns the phase. A terminal phase frees the pod's resources
-    /// for the scheduler, so it is submitted only when the pod is `over`.
-    pub(super) fn publish_status(&mut self, now: Timestamp, over: bool) -> String {
-        let reported = self
-            .pod
-            .status
-            .as_ref()
-            .and_then(|status| status.phase.clone())
-            .unwrap_or_default();
+    /// Generates the status, submits it if it changed, and returns whether the pod has finished. A terminal phase frees
+    /// the pod's resources for the scheduler, so it is submitted only when the pod is `over`.
+    pub(super) fn publish_status(&mut self, now: Timestamp, over: bool) -> bool {
+        let is_terminal = |status: &PodStatus| matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
         let last = self.reporter.last_status();
-        if last.is_none() && matches!(reported.as_str(), "Succeeded" | "Failed") {
+        if last.is_none() && self.pod.status.as_ref().is_some_and(is_terminal) {
             // The pod finished before this kubelet started; its status is more complete than the runtime's state.
-            return reported;
+            return true;
         }
         // The kubelet's last status, plus what others have written since.
         let theirs = self.pod.status.clone().unwrap_or_default();
@@ -36,7 +31,7 @@ impl PodWorker {
             let generation = self.pod.metadata.generation;
             let next = status::rejected(base, generation, qos(&self.pod), self.first_seen, (reason, message));
             self.submit_status(next);
-            return "Failed".to_owned();
+            return true;
         }
         let pod = with_status(&self.pod, base);
         let readiness = self.probes.readiness(&self.observed);
@@ -58,13 +53,13 @@ impl PodWorker {
         if let Some(eviction) = eviction.filter(|eviction| eviction.disrupts && over) {
             conditions::add_disruption_condition(&mut next, &eviction.message, now);
         }
-        let phase = next.phase.clone().unwrap_or_default();
-        if !over && matches!(phase.as_str(), "Succeeded" | "Failed") {
+        let is_finished = is_terminal(&next);
+        if is_finished && !over {
             let previous = pod.status.as_ref().and_then(|status| status.phase.as_deref());
             next.phase = Some(previous.unwrap_or("Pending").to_owned());
         }
         self.submit_status(next);
-        phase
+        is_finished
     }
 
     /// Sets the containers' `allocatedResourcesStatus`. It keeps its last value once the devices are released.

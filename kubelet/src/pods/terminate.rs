@@ -7,12 +7,13 @@ use super::workers::PodUpdate;
 use crate::cluster::ClusterApiError;
 use crate::runtime::sandbox::{format_pod, pod_log_directory};
 use crate::runtime::userns;
+use daemon::backoff::BackoffSchedule;
 use jiff::Timestamp;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Delay after a failed cleanup.
-const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum is low, because a replacement pod may be waiting for the volumes or devices.
+const CLEANUP_BACKOFF: BackoffSchedule = BackoffSchedule::new(Duration::from_secs(1), Duration::from_secs(10));
 /// A cgroup stays busy for a moment after the runtime reports that its processes have exited.
 const CGROUP_REMOVAL_PAUSES: [Duration; 3] = [
     Duration::from_millis(50),
@@ -31,20 +32,17 @@ impl PodWorker {
             self.stop_unless_grace_shortened(self.grace_period()).await;
             return SyncOutcome::Again;
         }
-        let released = self.release_scheduled_resources().await;
-        // An eviction is not held back for a DRA driver, because a restart of the kubelet would lose it.
-        let has_failed = self
-            .stage
-            .termination_cause()
-            .is_some_and(|cause| cause.failure().is_some());
-        self.publish_status(Timestamp::now(), released.is_ok() || has_failed);
         if matches!(self.stage, PodStage::Ending(_)) {
-            if let Err(error) = self.clean_up().await.and(released) {
+            let finished = self.finish().await;
+            if let Err(error) = self.clean_up().await.and(finished) {
                 self.record_sync_error("clean up", &error);
-                return SyncOutcome::Wait(Timestamp::now().checked_add(CLEANUP_RETRY_INTERVAL).ok());
+                return self.back_off_cleanup();
             }
-            self.deps.release(&self.uid());
+            self.cleanup_failures = 0;
+            self.deps.admission.admitted.remove(&self.uid());
             self.transition(PodStageEvent::Cleared);
+        } else {
+            self.publish_status(Timestamp::now(), true);
         }
         if gone {
             return self.remove_remains().await;
@@ -107,16 +105,33 @@ impl PodWorker {
         }
     }
 
-    /// Releases what the scheduler gives to another pod as soon as it sees the terminal phase.
-    async fn release_scheduled_resources(&self) -> anyhow::Result<()> {
+    /// Releases what the scheduler gives to another pod as soon as it sees the terminal phase, and reports that phase.
+    async fn finish(&mut self) -> anyhow::Result<()> {
         let uid = self.uid();
         self.deps.release_cpus_and_devices(&uid);
         self.deps.admission.pod_workers.set_finished(&uid, true);
-        if let Err(error) = self.deps.claims.release(&uid).await {
-            self.record_warning("FailedUnprepareDynamicResources", &error.to_string());
-            return Err(error.into());
+        // An eviction is not held back for a DRA driver, because a restart of the kubelet would lose it.
+        let has_failed = self
+            .stage
+            .termination_cause()
+            .is_some_and(|cause| cause.failure().is_some());
+        if has_failed {
+            self.publish_status(Timestamp::now(), true);
         }
-        Ok(())
+        let unprepared = self.deps.claims.release(&uid).await;
+        if let Err(error) = &unprepared {
+            self.record_warning("FailedUnprepareDynamicResources", &error.to_string());
+        }
+        if !has_failed {
+            self.publish_status(Timestamp::now(), unprepared.is_ok());
+        }
+        Ok(unprepared?)
+    }
+
+    fn back_off_cleanup(&mut self) -> SyncOutcome {
+        self.cleanup_failures = self.cleanup_failures.saturating_add(1);
+        let delay = CLEANUP_BACKOFF.delay_after(self.cleanup_failures);
+        SyncOutcome::Wait(Timestamp::now().checked_add(delay).ok())
     }
 
     async fn clean_up(&mut self) -> anyhow::Result<()> {
@@ -171,7 +186,7 @@ impl PodWorker {
         for sandbox in &self.observed.sandboxes {
             if let Err(error) = self.deps.runtime.remove_sandbox(&sandbox.id).await {
                 self.record_sync_error("remove sandbox", &error);
-                return SyncOutcome::Wait(Timestamp::now().checked_add(CLEANUP_RETRY_INTERVAL).ok());
+                return self.back_off_cleanup();
             }
         }
         let meta = &self.pod.metadata;
@@ -188,7 +203,7 @@ impl PodWorker {
         }
         if let Err(error) = self.deps.volumes.tear_down(&uid).await {
             self.record_sync_error("remove the pod's directory", &error);
-            return SyncOutcome::Wait(Timestamp::now().checked_add(CLEANUP_RETRY_INTERVAL).ok());
+            return self.back_off_cleanup();
         }
         SyncOutcome::Gone
     }

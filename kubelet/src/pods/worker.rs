@@ -87,6 +87,7 @@ pub(super) struct PodWorker {
     pub(super) measure_at: Timestamp,
     /// Paces the deletion of the pod's object, from the first attempt on.
     pub(super) deletion: Option<WritePacer>,
+    pub(super) cleanup_failures: u32,
     /// Held while the runtime creates a sandbox or starts a container. Cancelling such a call makes containerd leak a
     /// shim and report a start error, so termination waits for it.
     pub(super) uninterrupted: Arc<tokio::sync::Mutex<()>>,
@@ -149,6 +150,7 @@ impl PodWorker {
                 .checked_add(storage::CHECK_PERIOD)
                 .unwrap_or(Timestamp::MAX),
             deletion: None,
+            cleanup_failures: 0,
             uninterrupted: Arc::default(),
             has_started: false,
         }
@@ -358,11 +360,8 @@ impl PodWorker {
         let plan = self.decide(has_stale_address, now);
         self.record_crash_loops(&plan);
         let held = interactive::held_until(&self.pod, &self.observed, now);
-        let phase = match held {
-            None => self.publish_status(now, false),
-            Some(_) => String::new(),
-        };
-        if phase == "Succeeded" || phase == "Failed" || decide::all_containers_done(&self.pod, &self.observed) {
+        let is_finished = held.is_none() && self.publish_status(now, false);
+        if is_finished || decide::all_containers_done(&self.pod, &self.observed) {
             self.transition(PodStageEvent::Done);
             return SyncOutcome::Again;
         }

@@ -36,12 +36,6 @@ struct PodWorkerHandle {
     is_finished: bool,
 }
 
-impl PodWorkerHandle {
-    fn is_active(&self) -> bool {
-        !self.is_finished && !self.updates.borrow().gone
-    }
-}
-
 pub struct PodWorkers {
     workers: Mutex<HashMap<String, PodWorkerHandle>>,
     /// Whether pods from the checkpoint are running that may have been deleted since.
@@ -140,16 +134,13 @@ impl PodWorkers {
         }
     }
 
-    pub(super) fn is_active(&self, uid: &str) -> bool {
-        self.workers.lock().get(uid).is_some_and(PodWorkerHandle::is_active)
-    }
-
-    /// UIDs of finished and force-deleted pods. The scheduler no longer counts them, although their cleanup may not be
+    /// False for finished and force-deleted pods. The scheduler no longer counts them, although their cleanup may not be
     /// done, so admission must not reject their replacements.
-    pub(super) fn inactive_uids(&self) -> BTreeSet<String> {
+    pub(super) fn is_active(&self, uid: &str) -> bool {
         let workers = self.workers.lock();
-        let inactive = workers.iter().filter(|(_, worker)| !worker.is_active());
-        inactive.map(|(uid, _)| uid.clone()).collect()
+        workers
+            .get(uid)
+            .is_some_and(|worker| !worker.is_finished && !worker.updates.borrow().gone)
     }
 
     pub fn find(&self, namespace: &str, name: &str) -> Option<Arc<Pod>> {

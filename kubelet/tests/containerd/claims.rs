@@ -11,6 +11,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kubelet::dra::versions::{HEALTH_VERSIONS, VERSIONS};
+use kubelet::pods::PodEviction;
 use kubelet::volumes::csi::drivers;
 use kubelet_proto::dra::{
     Claim, Device, NodePrepareResourceResponse, NodePrepareResourcesRequest, NodePrepareResourcesResponse,
@@ -182,9 +183,10 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
     node.eventually("registration", || has("registered true") == 1).await?;
 
     let consumer = |name: &str| json!({"resource": "pods", "name": name, "uid": format!("uid-{name}")});
+    let consumers = ["keeps", "tells", "evicted", "next"].map(consumer);
     let result = json!({"request": "one", "driver": NAME, "pool": "node", "device": "one"});
     let claim = json!({"metadata": {"name": "shared", "namespace": "default", "uid": "1"}, "spec": {}, "status": {
-        "allocation": {"devices": {"results": [result]}}, "reservedFor": [consumer("keeps"), consumer("tells")]}});
+        "allocation": {"devices": {"results": [result]}}, "reservedFor": consumers}});
     let claim = ResourceClaim::from_value(claim)?;
     node.memory.resource_claims.lock().insert("shared".into(), claim);
 
@@ -260,5 +262,26 @@ async fn pods_get_the_devices_of_their_resource_claims() -> anyhow::Result<()> {
     node.eventually("registration", || has("registered true") == 2).await?;
     node.delete("uid-keeps", 1).await?;
     assert_eq!((has("prepare shared"), has("unprepare shared")), (1, 1));
+
+    // An eviction does not wait for the driver, and the next pod prepares the claim again.
+    node.apply(pod_with_claim("evicted", "one", "sleep 1000")?);
+    node.until("uid-evicted", "readiness", ready).await?;
+    calls.lock().push("busy".into());
+    let eviction = PodEviction {
+        reason: "Evicted".into(),
+        message: "The node was low on memory.".into(),
+        grace: Some(1),
+        disrupts: true,
+    };
+    node.pod_workers.evict("uid-evicted", eviction);
+    node.until("uid-evicted", "eviction", |pod| phase(pod) == "Failed")
+        .await?;
+    node.eventually("a failed call", || has("unprepare shared") > 1).await?;
+    node.apply(pod_with_claim("next", "one", "sleep 1000")?);
+    node.until("uid-next", "readiness", ready).await?;
+    assert_eq!(has("prepare shared"), 3);
+    calls.lock().retain(|call| call != "busy");
+    node.delete("uid-evicted", 1).await?;
+    node.delete("uid-next", 1).await?;
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Behaviour while a pod terminates or its referenced objects are deleted.
 
+use super::volumes::is_terminal;
 use super::{kubelet, phase, pod, ready};
 use api::Object as _;
 use api::core::v1::{ConfigMap, Pod, Secret};
@@ -153,8 +154,7 @@ async fn finished_pod_frees_its_resources_before_its_cleanup_is_done() -> anyhow
         "containers": [{"name": "c", "command": ["sh", "-c", "true"], "resources": {"requests": {"cpu": "2"}}}]});
     for name in ["first", "second"] {
         node.apply(pod(name, spec.clone())?);
-        let is_finished = |pod: &Pod| matches!(phase(pod), "Succeeded" | "Failed");
-        let finished = node.until(&format!("uid-{name}"), "exit", is_finished).await?;
+        let finished = node.until(&format!("uid-{name}"), "exit", is_terminal).await?;
         assert_eq!(phase(&finished), "Succeeded", "{:?}", finished.status);
     }
     assert!(

@@ -31,7 +31,7 @@ fn devices(file: &Path) -> Vec<u64> {
         .collect()
 }
 
-fn is_terminal(pod: &Pod) -> bool {
+pub(super) fn is_terminal(pod: &Pod) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
 

@@ -10,6 +10,7 @@ pub(crate) mod size;
 pub(crate) mod sysctls;
 
 use crate::eviction::threshold::PressureCondition;
+use crate::pinning::PinningError;
 use crate::runtime::features::RuntimeFeatures;
 use crate::runtime::resources::{ResourceList, all_containers};
 use crate::shutdown;
@@ -39,7 +40,8 @@ impl AdmissionRejection {
     }
 
     pub(crate) fn depends_on_other_pods(&self) -> bool {
-        self.insufficient_resource().is_some() || matches!(self.reason.as_str(), "NodePorts" | "TopologyAffinityError")
+        self.insufficient_resource().is_some()
+            || matches!(self.reason.as_str(), ports::REASON | PinningError::TOPOLOGY_REASON)
     }
 
     /// Whether it was caused by the node's labels or taints, which may be stale here.

@@ -5,6 +5,8 @@ use api::core::v1::Pod;
 use predicates::ports::{self, HostPort};
 use std::collections::{HashMap, HashSet};
 
+pub(super) const REASON: &str = "NodePorts";
+
 pub(super) fn check(pod: &Pod, others: &[&Pod]) -> Result<(), AdmissionRejection> {
     let of = |pod: &Pod| -> Vec<HostPort> { pod.spec.iter().flat_map(ports::of_pod).collect() };
     let wanted: HashSet<HostPort> = of(pod).into_iter().collect();
@@ -24,7 +26,7 @@ pub(super) fn check(pod: &Pod, others: &[&Pod]) -> Result<(), AdmissionRejection
     };
     if others.iter().flat_map(|other| of(other)).any(collides) {
         return Err(AdmissionRejection::new(
-            "NodePorts",
+            REASON,
             "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports",
         ));
     }
