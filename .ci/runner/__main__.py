@@ -71,7 +71,9 @@ class Run:
 
     def run_part(self, name: str, part: Part) -> None:
         env = {**part.env, "KEELSON_QUOTAS_TEST_BINARY": nextest.binary_path("kubelet::quotas")}
-        is_optimized = part.optimized or os.environ.get("KEELSON_BUILD_PROFILE") == "release"
+        # Only the systemd hosts can run other programs than those beside the tests.
+        has_hosts = "binary(=systemd)" in part.tests
+        is_optimized = part.optimized or (has_hosts and os.environ.get("KEELSON_BUILD_PROFILE") == "release")
         if is_optimized and "KEELSON_PROGRAMS" not in os.environ:
             env["KEELSON_PROGRAMS"] = str(nextest.build_optimized())
         if part.new_seed:
