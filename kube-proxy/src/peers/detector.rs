@@ -21,6 +21,8 @@ pub(super) const MAX_ROUTINE_PROBES: u64 = 50;
 const HOP_LIMIT_PERIOD: u64 = 20;
 /// Every so many routine probes, the best kind is tried again.
 const UPGRADE_INTERVAL: u64 = 20;
+/// It is also tried with the first probes of another kind, because its packets may only have been lost.
+const EARLY_UPGRADES: u64 = 3;
 
 /// After this many ticks without an answer, the node is a suspect and gets a probe on every tick.
 const RETRY_AFTER: u32 = 2;
@@ -59,7 +61,7 @@ struct PeerState {
     silence: Option<u32>,
     /// Whether this node has failed to send the preferred probe during the silence.
     has_unsent_probes: bool,
-    /// The number of routine probes so far.
+    /// The number of routine probes since the preferred one changed.
     rounds: u64,
     hold: u64,
     /// The tick of the last recovery.
@@ -243,8 +245,10 @@ impl PeerState {
             return false;
         }
         let has_failed = silence.is_some_and(|ticks| ticks >= ESCALATIONS[0]);
-        if has_failed || probe < self.preferred || self.health == PeerHealth::Unknown {
+        let may_fall_back = has_failed || self.health == PeerHealth::Unknown;
+        if probe < self.preferred || (probe > self.preferred && may_fall_back) {
             self.preferred = probe;
+            self.rounds = 0;
         }
         let PeerHealth::Unreachable { mut credit } = self.health else {
             self.health = PeerHealth::Reachable;
@@ -267,9 +271,10 @@ impl PeerState {
         let all = &self.peer.probes;
         let next_kind = all[usize::try_from(self.rounds).unwrap_or_default() % all.len()];
         self.rounds += 1;
+        let is_upgrade_due = self.rounds <= EARLY_UPGRADES || self.rounds.is_multiple_of(UPGRADE_INTERVAL);
         let mut probes = match self.health {
             PeerHealth::Unknown => vec![next_kind],
-            PeerHealth::Reachable if self.rounds.is_multiple_of(UPGRADE_INTERVAL) => vec![self.preferred, all[0]],
+            PeerHealth::Reachable if is_upgrade_due => vec![self.preferred, all[0]],
             PeerHealth::Reachable => vec![self.preferred],
             // The node may return with another firewall.
             PeerHealth::Unreachable { credit } if self.silence.is_some() => {

@@ -176,7 +176,7 @@ fn loss_delay_pauses_and_short_outages_raise_no_alarm() {
 fn partition_in_either_direction_is_detected_within_two_seconds_and_heals() {
     for seed in testing::seeds(100) {
         let mut simulation = Simulation::new(seed, 8, 0.05);
-        simulation.run(5 * SECOND);
+        simulation.run(10 * SECOND);
         simulation.run_up_to(SECOND);
         let peer = simulation.random.random_range(0..8);
         simulation.cut(peer);
@@ -263,6 +263,20 @@ fn restart_keeps_verdicts_and_detects_a_failure_during_it() {
 }
 
 #[test]
+fn loss_of_the_first_probes_does_not_slow_detection() {
+    for phase in 0..2 * SECOND {
+        let mut simulation = Simulation::new(0, 1, 0.0);
+        simulation.paths[0].firewall = FIREWALLS[3];
+        simulation.run(2 * SECOND);
+        simulation.paths[0].firewall = FIREWALLS[0];
+        simulation.run(3 * SECOND + phase);
+        simulation.cut(0);
+        simulation.run(2 * SECOND);
+        assert_eq!(simulation.avoided, [0]);
+    }
+}
+
+#[test]
 fn node_that_never_answered_is_not_avoided() {
     let mut simulation = Simulation::new(0, 2, 0.0);
     simulation.paths[1].firewall = |_| false;
@@ -288,7 +302,7 @@ fn removing_the_only_endpoint_that_answered_raises_no_alarm() {
 fn flapping_link_stays_avoided_until_it_is_stable() {
     for seed in testing::seeds(40) {
         let mut simulation = Simulation::new(seed, 2, 0.05);
-        simulation.run(5 * SECOND);
+        simulation.run(10 * SECOND);
         for _ in 0..50 {
             simulation.cut(0);
             simulation.run(3 * SECOND);
