@@ -204,7 +204,7 @@ fn validate_csr(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let status = root.get("status");
     validate_conditions(&status.get("conditions"), old, errors);
     let certificate = status.get("certificate");
-    if certificate.str() != text(old, "/status/certificate") {
+    if !certificate.is_empty() && certificate.str() != text(old, "/status/certificate") {
         certificates(&certificate, errors);
     }
 }

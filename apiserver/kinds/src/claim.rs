@@ -233,9 +233,7 @@ fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
         if let Some(requests) = kept.at_mut("/resources/requests") {
             restore(requests, &before["resources"]["requests"], "storage");
         }
-        if !kept["volumeAttributesClassName"].is_null() {
-            restore(&mut kept, before, "volumeAttributesClassName");
-        }
+        restore(&mut kept, before, "volumeAttributesClassName");
     }
     if !semantically_equal(&kept, &was) {
         spec.forbidden(errors, UPDATE);
@@ -251,12 +249,12 @@ fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     FieldCursor::root("volumeMode", spec.get("volumeMode").value).immutable(errors, &before["volumeMode"]);
     let class = spec.get("volumeAttributesClassName");
     let was = &before["volumeAttributesClassName"];
-    if !was.is_null() && class.value != was {
-        if !class.exists() {
-            class.forbidden(errors, "update from non-nil value to nil is forbidden");
-        } else if class.is_empty() {
-            class.forbidden(errors, "update from non-nil value to an empty string is forbidden");
-        }
+    // Until a class has been applied, removing it cancels the modification.
+    let is_applied = !old["status"]["currentVolumeAttributesClassName"].is_null();
+    if is_applied && !was.is_null() && class.value != was && class.is_empty() {
+        let new = if class.exists() { "empty string" } else { "nil" };
+        let detail = format!("update to {new} is forbidden when status.currentVolumeAttributesClassName is not nil");
+        class.forbidden(errors, &detail);
     }
 }
 
@@ -285,12 +283,11 @@ fn status(root: &FieldCursor<'_>, _old: &Value, errors: &mut ErrorList) {
         }
     }
     let states = status.get("allocatedResourceStatuses");
-    let shown = status.get("allocatedResourceStatus");
     for (name, state) in states.entries() {
-        resource_key(&shown, name, errors);
+        resource_key(&states, name, errors);
         if !RESIZE_STATES.contains(&state.str()) {
             let name = json!(name);
-            shown.with_value(&name).not_supported(errors, RESIZE_STATES);
+            states.with_value(&name).not_supported(errors, RESIZE_STATES);
         }
     }
     let allocated = status.get("allocatedResources");

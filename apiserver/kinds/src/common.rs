@@ -97,16 +97,21 @@ pub(crate) fn conditions(list: &FieldCursor<'_>, errors: &mut ErrorList) {
     const REASON: usize = 1 << 10;
     const MESSAGE: usize = 32 << 10;
     const FORM: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
-    list.no_duplicates(errors, "type");
+    list.no_duplicate_keys(errors, "type");
     for condition in list.items() {
-        condition.get("type").check(errors, names::qualified_name);
+        let kind = condition.get("type");
+        if kind.is_empty() {
+            kind.required(errors, "is required");
+        } else {
+            kind.check(errors, names::qualified_name);
+        }
         condition.get("status").one_of(errors, &["False", "True", "Unknown"]);
         let generation = condition.get("observedGeneration");
         if generation.number() < 0 {
             generation.invalid(errors, "must be greater than or equal to zero");
         }
         if condition.get("lastTransitionTime").is_empty() {
-            condition.get("lastTransitionTime").required(errors, "must be set");
+            condition.get("lastTransitionTime").required(errors, "");
         }
         let reason = condition.get("reason");
         let message = condition.get("message");
@@ -115,7 +120,7 @@ pub(crate) fn conditions(list: &FieldCursor<'_>, errors: &mut ErrorList) {
             && bytes.first().is_some_and(u8::is_ascii_alphabetic)
             && bytes.last().is_some_and(|b| b.is_ascii_alphanumeric() || *b == b'_');
         if bytes.is_empty() {
-            reason.required(errors, "must be set");
+            reason.required(errors, "");
         } else if !is_valid {
             reason.invalid(errors, FORM);
         }

@@ -119,11 +119,11 @@ pub(crate) static ATTACHMENT: SimpleStrategy = SimpleStrategy {
         if !attacher.is_empty() {
             driver_name(&attacher, errors);
         }
-        source
-            .get("persistentVolumeName")
-            .check_if_set(errors, names::dns1123_subdomain);
+        let volume = source.get("persistentVolumeName");
         let inline = source.get("inlineVolumeSpec");
-        if inline.exists() && !source.get("persistentVolumeName").exists() {
+        if volume.exists() {
+            volume.check(errors, names::dns1123_subdomain);
+        } else if inline.exists() {
             super::volume::inline_spec(&inline, errors);
         }
     },

@@ -195,7 +195,8 @@ fn spec_of(spec: &FieldCursor<'_>, name: &str, errors: &mut ErrorList) {
     }
     source(spec, name, errors);
     let path = spec.value.at("/hostPath/path").and_then(Value::as_str);
-    if policy.str() == "Recycle" && path.is_some_and(|p| p.split('/').all(|part| part.is_empty() || part == ".")) {
+    let is_root = |path: &str| !path.is_empty() && path.split('/').all(|part| part.is_empty() || part == ".");
+    if policy.str() == "Recycle" && path.is_some_and(is_root) {
         policy.forbidden(errors, "may not be 'recycle' for a hostPath mount of '/'");
     }
     spec.get("storageClassName")

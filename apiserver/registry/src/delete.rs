@@ -179,9 +179,8 @@ impl Registry {
             let _memory = self.reserve_for_stored(access, &entry).await?;
             let mut object = kind.stored_value(&*self.convert_entry(kind, entry.clone()).await?)?;
             check_preconditions(access, options, &object)?;
-            if cause == DeletionCause::Eviction {
-                evict::mark_evicted(&mut object, Timestamp::now());
-            }
+            let has_new_condition =
+                cause == DeletionCause::Eviction && evict::mark_evicted(&mut object, Timestamp::now());
             let request = asking.admission_request(
                 AdmissionOperation::Delete,
                 Some(&object),
@@ -196,7 +195,11 @@ impl Registry {
             if options.propagation.is_none() && &*kind.info.group == "batch" && kind.strategy.orphans_by_default() {
                 warnings.push(ORPHANED_JOB_PODS_WARNING.to_owned());
             }
-            let (step, gone) = match plan_deletion(&*kind.strategy, &object, options, Timestamp::now()) {
+            let plan = match plan_deletion(&*kind.strategy, &object, options, Timestamp::now()) {
+                DeletionPlan::Wait if has_new_condition => DeletionPlan::Mark(object.clone()),
+                plan => plan,
+            };
+            let (step, gone) = match plan {
                 DeletionPlan::Wait => {
                     return Ok(DeleteResult {
                         entry,

@@ -165,7 +165,10 @@ impl Strategy for Service {
         }
         // Without the faults of an update: upstream allocates nothing for a change to an immutable address.
         let faults = self.validate(cx, new);
-        if faults.is_empty() || faults.iter().any(crate::ip::is_strict_error) {
+        let is_cluster_ip_malformed = faults
+            .iter()
+            .any(|fault| fault.field.starts_with("spec.clusterIP") && crate::ip::is_strict_error(fault));
+        if faults.is_empty() || is_cluster_ip_malformed {
             return None;
         }
         let allocated = allocators::service(cx, &mut new.clone(), old).await;

@@ -599,7 +599,10 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
     Rule {
         reason: "an empty topology term is not a duplicate of anything",
         when: |exchange, _| {
-            exchange.history.is_empty("matchLabelExpressions") || exchange.sent.to_string().contains("{}")
+            let terms = exchange.sent["allowedTopologies"].as_array().into_iter().flatten();
+            exchange.history.is_empty("matchLabelExpressions")
+                || exchange.sent.to_string().contains("{}")
+                || terms.map(|term| &term["matchLabelExpressions"]).any(Value::is_null)
         },
         targets: &[(
             "/storageclasses",
@@ -715,5 +718,63 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         reason: "an empty reference to a related object is the same as none",
         when: |exchange, _| exchange.history.is_empty("related"),
         targets: &[("/events/", Cause(Upstream, "related", INVALID))],
+    },
+    Rule {
+        reason: "an empty list of ports is the same as none",
+        when: |exchange, _| exchange.history.is_empty("ports"),
+        targets: &[("", Cause(Upstream, "**.ephemeralContainers[*].ports", FORBIDDEN))],
+    },
+    Rule {
+        reason: "empty binary data is the same as none, also in an update that both servers refuse",
+        when: |exchange, _| exchange.codes == [422, 422] && exchange.history.is_empty("binaryData"),
+        targets: &[("/configmaps/", Cause(Upstream, "binaryData", FORBIDDEN))],
+    },
+    Rule {
+        reason: "upstream also reports a missing container name as a duplicate",
+        when: |exchange, difference| exchange.codes == [422, 422] && difference.theirs == "Duplicate value: \"\"",
+        targets: &[
+            ("", Cause(Upstream, "**.containers[*].name", DUPLICATE)),
+            ("", Cause(Upstream, "**.initContainers[*].name", DUPLICATE)),
+            ("", Cause(Upstream, "**.ephemeralContainers[*].name", DUPLICATE)),
+        ],
+    },
+    Rule {
+        reason: "we also check the restart rules of an init container that lacks the restart policy for them",
+        when: both_invalid,
+        targets: &[
+            (
+                "",
+                Cause(
+                    Ours,
+                    "**.initContainers[*].restartPolicyRules[*].action",
+                    "FieldValueNotSupported",
+                ),
+            ),
+            (
+                "",
+                Cause(Ours, "**.initContainers[*].restartPolicyRules[*].exitCodes", REQUIRED),
+            ),
+        ],
+    },
+    Rule {
+        reason: "tolerations that differ only in their duration are not duplicates, as in earlier releases",
+        when: |exchange, _| exchange.sent.to_string().contains("tolerationSeconds"),
+        targets: &[(
+            "/runtimeclasses",
+            Cause(Upstream, "scheduling.tolerations[*]", DUPLICATE),
+        )],
+    },
+    Rule {
+        reason: "upstream panics if the merge key of a webhook is a list or an object",
+        when: |exchange, _| {
+            let mut webhooks = exchange.sent["webhooks"].as_array().into_iter().flatten();
+            webhooks.any(|webhook| webhook["name"].is_array() || webhook["name"].is_object())
+        },
+        targets: &[("webhookconfigurations/", Code(422, 504))],
+    },
+    Rule {
+        reason: "a signing request has managers, like other kinds",
+        when: only_ours,
+        targets: &[("/certificatesigningrequests", Leaf("**.@managers"))],
     },
 ];
