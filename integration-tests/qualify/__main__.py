@@ -43,7 +43,7 @@ def main() -> int:
     parser.add_argument("names", nargs="*", help="suites, or groups of them")
     arguments = parser.parse_args()
     commit = git("rev-parse", "HEAD")
-    commands = suites.all_suites(commit)
+    commands = suites.all_suites()
     selected = suites.select(list(commands), [name for word in arguments.names for name in word.split(",")])
     DIRECTORY.mkdir(parents=True, exist_ok=True)
     recorded = results.load(RESULTS)

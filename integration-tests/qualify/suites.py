@@ -1,10 +1,13 @@
 """Every suite, and the arguments of `make` that run it."""
 
+import tomllib
+import zlib
 from collections.abc import Mapping
 
 from conformance import specs
 from ecosystem.scenario import discover
 from runner import parts
+from runner.paths import ROOT
 
 # Make's own variables, and those of the Makefile that narrow a suite.
 MAKE_VARIABLES = (
@@ -16,9 +19,10 @@ SETTING_PREFIXES = ("KEELSON_", "SIMULATION_", "NEXTEST_", "PROPTEST_")
 OPTIMIZED = "PROFILE=release"
 
 
-def all_suites(commit: str) -> dict[str, list[str]]:
-    # New for each commit, but the same in a rerun, which would otherwise make a real failure look flaky.
-    seed = f"SEED={int(commit[:7], 16)}"
+def all_suites() -> dict[str, list[str]]:
+    # New for each version, but the same after a fix, so that the rerun meets the case that failed.
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    seed = f"SEED={zlib.crc32(version.encode())}"
     return {
         "test": ["test"],
         **{

@@ -65,7 +65,7 @@ class QualifyTest(unittest.TestCase):
         )
 
     def test_suites_are_selected_by_name_or_group(self):
-        names = list(suites.all_suites(NEW))
+        names = list(suites.all_suites())
         self.assertEqual(suites.select(names, ["full"]), [f"full/{part}" for part in parts.FULL])
         self.assertEqual(suites.select(names, ["ecosystem/flux", "test"]), ["test", "ecosystem/flux"])
         self.assertNotIn("conformance-gateway", suites.select(names, ["conformance"]))
