@@ -232,7 +232,8 @@ fn pod_of_any_node_moves_within_a_minute_after_one_power_off() {
 #[test]
 fn another_fencer_continues_after_a_kill_at_any_step() {
     const VICTIM: usize = HOSTS - 1;
-    for seed in testing::seeds(1) {
+    // Each seed is hundreds of simulations.
+    for seed in testing::seeds(1).take(10) {
         for killed in CONTROL_PLANE {
             for ticks in 0..15 * SECOND {
                 let mut simulation = Simulation::new(seed);
