@@ -79,6 +79,19 @@ fn is_at_other_index(exchange: &Exchange, difference: &Difference) -> bool {
     })
 }
 
+/// The object in the request body that has the cause's field `name`. Null if a patch does not contain it.
+fn sent_parent<'a>(exchange: &'a Exchange, difference: &Difference, name: &str) -> &'a Value {
+    let Location::Cause(_, field, _) = &difference.location else {
+        return &Value::Null;
+    };
+    let steps = field.0.iter().map(|step| step.trim_matches(['.', '[', ']']));
+    let parents = Vec::from_iter(steps.take_while(|step| *step != name));
+    exchange
+        .sent
+        .pointer(&format!("/{}", parents.join("/")))
+        .unwrap_or(&Value::Null)
+}
+
 fn only_ours(_: &Exchange, difference: &Difference) -> bool {
     difference.theirs.is_null()
 }
@@ -721,7 +734,9 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
     },
     Rule {
         reason: "an empty list of ports is the same as none",
-        when: |exchange, _| exchange.history.is_empty("ports"),
+        when: |exchange, difference| {
+            exchange.history.is_empty("ports") && sent_parent(exchange, difference, "ports")["ports"][0].is_null()
+        },
         targets: &[("", Cause(Upstream, "**.ephemeralContainers[*].ports", FORBIDDEN))],
     },
     Rule {
@@ -740,7 +755,10 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
     },
     Rule {
         reason: "we also check the restart rules of an init container that lacks the restart policy for them",
-        when: both_invalid,
+        when: |exchange, difference| {
+            let container = sent_parent(exchange, difference, "restartPolicyRules");
+            exchange.codes == [422, 422] && container["restartPolicy"].is_null()
+        },
         targets: &[
             (
                 "",
@@ -758,7 +776,14 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
     },
     Rule {
         reason: "tolerations that differ only in their duration are not duplicates, as in earlier releases",
-        when: |exchange, _| exchange.sent.to_string().contains("tolerationSeconds"),
+        when: |exchange, _| {
+            let tolerations = exchange.sent["scheduling"]["tolerations"]
+                .as_array()
+                .map_or(&[][..], Vec::as_slice);
+            tolerations
+                .windows(2)
+                .any(|pair| pair[0]["tolerationSeconds"] != pair[1]["tolerationSeconds"])
+        },
         targets: &[(
             "/runtimeclasses",
             Cause(Upstream, "scheduling.tolerations[*]", DUPLICATE),
@@ -775,6 +800,11 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
     Rule {
         reason: "a signing request has managers, like other kinds",
         when: only_ours,
-        targets: &[("/certificatesigningrequests", Leaf("**.@managers"))],
+        targets: &[
+            ("/certificatesigningrequests", Leaf("**.spec.request.@managers")),
+            ("/certificatesigningrequests", Leaf("**.spec.signerName.@managers")),
+            ("/certificatesigningrequests", Leaf("**.spec.usages.@managers")),
+            ("/certificatesigningrequests/issued/", Leaf("**.@managers")),
+        ],
     },
 ];
