@@ -22,7 +22,8 @@ OPTIMIZED = "PROFILE=release"
 def all_suites() -> dict[str, list[str]]:
     # New for each version, but the same after a fix, so that the rerun meets the case that failed.
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
-    seed = f"SEED={zlib.crc32(version.encode())}"
+    # With an odd seed, the lifecycle test starts from the last release.
+    seed = f"SEED={zlib.crc32(version.encode()) | 1}"
     return {
         "test": ["test"],
         **{

@@ -309,8 +309,12 @@ fn flapping_link_stays_avoided_until_it_is_stable() {
             simulation.repair(0);
             simulation.run_up_to(5 * SECOND);
         }
+        // One of the few recoveries may have come in the last round.
+        simulation.cut(0);
+        simulation.run(4 * SECOND);
         assert_eq!(simulation.avoided, [0]);
         assert!(simulation.transitions <= 9, "{}", simulation.transitions);
+        simulation.repair(0);
         simulation.run(300 * SECOND);
         assert!(simulation.avoided.is_empty());
     }

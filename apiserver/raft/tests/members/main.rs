@@ -569,7 +569,7 @@ fn store_stays_consistent_under_faults() {
     }
     let until = number(MINUTES_ENV).map(|minutes| Instant::now() + Duration::from_secs(60 * minutes));
     let first = if until.is_some() {
-        rand::random_range(1000..1 << 40)
+        number("KEELSON_SEED").unwrap_or_else(|| rand::random_range(1000..1 << 40))
     } else {
         DEFAULT_SEEDS.start
     };
