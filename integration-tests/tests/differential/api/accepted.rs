@@ -3,7 +3,7 @@
 use integration_tests::upstream::RestRequest;
 use serde_json::{Value, json};
 
-use super::history::History;
+use super::history::{History, is_empty};
 use crate::diff::Side::{Ours, Upstream};
 use crate::diff::{Difference, Location, Path};
 use crate::rules::Target::{Cause, Code, Element, Leaf};
@@ -90,6 +90,15 @@ fn sent_parent<'a>(exchange: &'a Exchange, difference: &Difference, name: &str) 
         .sent
         .pointer(&format!("/{}", parents.join("/")))
         .unwrap_or(&Value::Null)
+}
+
+/// Whether the field of the cause was sent empty.
+fn is_sent_empty(exchange: &Exchange, difference: &Difference) -> bool {
+    let Location::Cause(_, field, _) = &difference.location else {
+        return false;
+    };
+    let name = field.0.last().map_or("", |step| step.trim_start_matches('.'));
+    exchange.history.is_empty(name) && is_empty(&sent_parent(exchange, difference, name)[name])
 }
 
 fn only_ours(_: &Exchange, difference: &Difference) -> bool {
@@ -422,9 +431,17 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         )],
     },
     Rule {
-        reason: "an empty resize policy is the same as none",
-        when: |exchange, _| exchange.history.is_empty("resizePolicy"),
-        targets: &[("", Cause(Upstream, "**.ephemeralContainers[*].resizePolicy", FORBIDDEN))],
+        reason: "an empty field of an ephemeral container is the same as none",
+        when: is_sent_empty,
+        targets: &[
+            ("", Cause(Upstream, "**.ephemeralContainers[*].lifecycle", FORBIDDEN)),
+            ("", Cause(Upstream, "**.ephemeralContainers[*].ports", FORBIDDEN)),
+            ("", Cause(Upstream, "**.ephemeralContainers[*].resizePolicy", FORBIDDEN)),
+            (
+                "",
+                Cause(Upstream, "**.ephemeralContainers[*].restartPolicyRules", FORBIDDEN),
+            ),
+        ],
     },
     Rule {
         reason: "table columns have our own descriptions",
@@ -657,11 +674,6 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         targets: &[("/pods", Leaf("body.status.qosClass"))],
     },
     Rule {
-        reason: "an empty lifecycle is the same as none",
-        when: |exchange, _| exchange.history.is_empty("lifecycle"),
-        targets: &[("", Cause(Upstream, "**.ephemeralContainers[*].lifecycle", FORBIDDEN))],
-    },
-    Rule {
         reason: "the conversion strategy defaults to None",
         when: always,
         targets: &[(
@@ -731,13 +743,6 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         reason: "an empty reference to a related object is the same as none",
         when: |exchange, _| exchange.history.is_empty("related"),
         targets: &[("/events/", Cause(Upstream, "related", INVALID))],
-    },
-    Rule {
-        reason: "an empty list of ports is the same as none",
-        when: |exchange, difference| {
-            exchange.history.is_empty("ports") && sent_parent(exchange, difference, "ports")["ports"][0].is_null()
-        },
-        targets: &[("", Cause(Upstream, "**.ephemeralContainers[*].ports", FORBIDDEN))],
     },
     Rule {
         reason: "empty binary data is the same as none, also in an update that both servers refuse",
