@@ -1,5 +1,6 @@
 //! Intended differences from upstream's API server.
 
+use ::api::At as _;
 use integration_tests::upstream::RestRequest;
 use serde_json::{Value, json};
 
@@ -88,7 +89,7 @@ fn sent_parent<'a>(exchange: &'a Exchange, difference: &Difference, name: &str) 
     let parents = Vec::from_iter(steps.take_while(|step| *step != name));
     exchange
         .sent
-        .pointer(&format!("/{}", parents.join("/")))
+        .at(&format!("/{}", parents.join("/")))
         .unwrap_or(&Value::Null)
 }
 
