@@ -1,21 +1,47 @@
-//! A member with no disk space for its log gives up leadership so that the others can keep writing.
+//! A member with no disk space for its log gives up leadership so that the others can keep writing. Once it has
+//! fallen behind, it refuses requests so that its clients fail over.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::leadership_transfer;
+use futures_util::StreamExt;
+use store::StoreError;
+
 use super::node::{CurrentLeader, RaftNode};
+use super::types::LogId;
+use super::{election, leadership_transfer};
 
 const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Marks the disk as full, which stops this member from campaigning. Returns `true` if it was not marked yet.
-pub(super) fn mark_disk_full(node: &RaftNode) -> bool {
+/// Marks the disk as full, which makes this member the last to campaign. Returns `true` if it was not marked yet.
+fn mark_disk_full(node: &RaftNode) -> bool {
     let is_news = !node.full.swap(true, Ordering::AcqRel);
     if is_news {
         tracing::warn!(directory = %node.log.dir().display(), "no disk space for the raft log: free up space on this disk");
     }
     is_news
+}
+
+/// Records that this member had no space for data from the leader. While it has every committed entry, it can still
+/// serve reads, which matters when all disks are full.
+pub(super) fn record_refusal(node: &RaftNode, committed: Option<LogId>) {
+    mark_disk_full(node);
+    if committed > node.log.last() {
+        node.stalled.send_replace(committed);
+    }
+}
+
+/// Ends the stall if this member has received the entry that it missed.
+fn is_still_stalled(node: &RaftNode) -> bool {
+    let last = node.log.last();
+    node.stalled
+        .send_if_modified(|missed| missed.take_if(|missed| Some(*missed) <= last).is_some());
+    node.stalled.borrow().is_some()
+}
+
+pub(super) fn stalled_error() -> StoreError {
+    StoreError::Unavailable("this server has no disk space for its Raft log; use another server".into())
 }
 
 /// Transfers leadership away from a leader with a full disk. Returns whether this member is no longer the leader.
@@ -27,10 +53,12 @@ pub(super) async fn step_down(node: &RaftNode) -> bool {
 }
 
 async fn try_transfer_leadership(node: &RaftNode) {
-    if node.log.status().is_sole_voter() {
+    // Stepping down in favor of another full member would leave the cluster without a leader, and so without reads.
+    let mut candidates = election::request_pre_votes(node).filter(|(_, reply)| std::future::ready(!reply.is_full));
+    let Ok(Some((target, _))) = tokio::time::timeout(DISK_SPACE_POLL_INTERVAL, candidates.next()).await else {
         return;
-    }
-    if let Err(why) = leadership_transfer::transfer_leadership(node).await {
+    };
+    if let Err(why) = leadership_transfer::transfer_leadership(node, Some(target)).await {
         tracing::debug!(why, "cannot transfer leadership to a member with free disk space");
     }
 }
@@ -39,7 +67,8 @@ async fn try_transfer_leadership(node: &RaftNode) {
 pub(super) async fn poll_disk_space(node: Arc<RaftNode>) {
     loop {
         tokio::time::sleep(DISK_SPACE_POLL_INTERVAL).await;
-        if !node.full.load(Ordering::Acquire) {
+        // Space for a segment is not enough for a stalled member, which may need a snapshot.
+        if is_still_stalled(&node) || !node.full.load(Ordering::Acquire) {
             continue;
         }
         if node.log.reserve_segment().is_ok() {

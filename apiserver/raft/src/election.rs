@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{BoxStream, FuturesUnordered};
 use proto::raft as pb;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -22,6 +22,8 @@ use super::types::{self, LogId, RaftMember, Vote};
 /// Poll interval while there is no leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PRE_VOTE_RETRY_INTERVAL: Duration = Duration::from_millis(150);
+/// A member with a full disk lets the others go first. If none of them wins, it leads so that reads still work.
+const FULL_DISK_CAMPAIGN_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs until Raft stops. The election timeout is re-randomized between `shortest` and `longest` for each election.
 pub(super) async fn run(node: Arc<RaftNode>, heartbeat: Duration, (shortest, longest): (Duration, Duration)) {
@@ -49,10 +51,10 @@ pub(super) async fn run(node: Arc<RaftNode>, heartbeat: Duration, (shortest, lon
         }
         node.set_expired_vote(Some(vote));
         let started = Instant::now();
-        if may_campaign(&node) && timeout(shortest, wins_pre_vote(&node)).await == Ok(true) {
+        if may_campaign(&node, silence) && timeout(shortest, wins_pre_vote(&node)).await == Ok(true) {
             // Another member may have started an election in the meantime.
             let last_vote = vote_and_age(&node).await;
-            if last_vote.is_some_and(|(_, silence)| silence > started.elapsed()) && may_campaign(&node) {
+            if last_vote.is_some_and(|(_, silence)| silence > started.elapsed()) && may_campaign(&node, silence) {
                 let _ = node.raft.trigger().elect().await;
                 election_timeout = rand::random_range(shortest..=longest);
             }
@@ -79,10 +81,11 @@ pub(super) async fn has_active_leader(node: &RaftNode) -> bool {
     last_vote.is_some_and(|(vote, silence)| vote.committed && silence <= node.election_max)
 }
 
-fn may_campaign(node: &RaftNode) -> bool {
-    // A sole voter leads even with a full disk, so that it can still serve reads.
-    let has_room = !node.full.load(Ordering::Acquire) || node.log.status().is_sole_voter();
-    has_room && !node.leaving.load(Ordering::Acquire)
+fn may_campaign(node: &RaftNode, silence: Duration) -> bool {
+    let must_wait = node.full.load(Ordering::Acquire)
+        && !node.log.status().is_sole_voter()
+        && silence < 2 * node.election_max + FULL_DISK_CAMPAIGN_DELAY;
+    !must_wait && !node.leaving.load(Ordering::Acquire)
 }
 
 async fn wins_pre_vote(node: &RaftNode) -> bool {
@@ -90,21 +93,29 @@ async fn wins_pre_vote(node: &RaftNode) -> bool {
     if !membership.voter_ids().any(|id| id == node.id) {
         return false;
     }
-    let others = membership.voter_ids().filter(|id| *id != node.id);
-    let others = others.filter_map(|id| Some(request_pre_vote(node, id, membership.get_node(&id)?)));
-    let mut answers: FuturesUnordered<_> = others.collect();
+    let mut answers = request_pre_votes(node);
     let mut willing = BTreeSet::from([node.id]);
     while !types::is_quorum(&membership, &willing) {
         match answers.next().await {
-            Some(id) => willing.extend(id),
+            Some((id, reply)) => willing.extend(would_vote(&reply, node.log.last()).then_some(id)),
             None => return false,
         }
     }
     true
 }
 
-/// Returns the member's ID if it would vote for this one.
-async fn request_pre_vote(node: &RaftNode, id: u64, member: &RaftMember) -> Option<u64> {
+/// Asks the other voters, and yields the replies as they arrive.
+pub(super) fn request_pre_votes(node: &RaftNode) -> BoxStream<'_, (u64, pb::VoteReply)> {
+    let server = node.server.borrow();
+    let membership = server.membership_config.membership();
+    let others = membership.voter_ids().filter(|id| *id != node.id);
+    let requests = others.filter_map(|id| Some(request_pre_vote(node, id, membership.get_node(&id)?.clone())));
+    FuturesUnordered::from_iter(requests)
+        .filter_map(std::future::ready)
+        .boxed()
+}
+
+async fn request_pre_vote(node: &RaftNode, id: u64, member: RaftMember) -> Option<(u64, pb::VoteReply)> {
     let request = pb::VoteRequest {
         vote: Some(types::vote_to_pb(&Vote::default())),
         last_log_id: None,
@@ -112,8 +123,8 @@ async fn request_pre_vote(node: &RaftNode, id: u64, member: &RaftMember) -> Opti
     let mut client = node.peers.client(&member.address).ok()?;
     let reply = client.vote(request_for_member(id, request)).await;
     node.peers
-        .record_result(id, member, reply.as_ref().err().map(tonic::Status::message));
-    would_vote(reply.ok()?.get_ref(), node.log.last()).then_some(id)
+        .record_result(id, &member, reply.as_ref().err().map(tonic::Status::message));
+    Some((id, reply.ok()?.into_inner()))
 }
 
 fn would_vote(reply: &pb::VoteReply, own_last: Option<LogId>) -> bool {

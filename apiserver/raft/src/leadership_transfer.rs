@@ -25,8 +25,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// If this member is the leader, transfers leadership to a fully caught-up voter. Writes that arrive meanwhile wait and
-/// go to the new leader.
-pub(super) async fn transfer_leadership(node: &RaftNode) -> Result<(), &'static str> {
+/// go to the new leader. `target` names that voter; by default it may be any.
+pub(super) async fn transfer_leadership(node: &RaftNode, target: Option<u64>) -> Result<(), &'static str> {
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     // Let the in-flight write finish and block new ones.
     let Ok(_still) = timeout_at(deadline, node.writing.lock()).await else {
@@ -36,11 +36,11 @@ pub(super) async fn transfer_leadership(node: &RaftNode) -> Result<(), &'static 
         return Ok(());
     }
     let mut metrics = node.raft.metrics();
-    let current = match timeout_at(deadline, metrics.wait_for(|m| successor(m).is_some())).await {
+    let current = match timeout_at(deadline, metrics.wait_for(|m| successor(m, target).is_some())).await {
         Ok(Ok(metrics)) => metrics.clone(),
         _ => return Err("no other member is caught up"),
     };
-    let successor = successor(&current).ok_or("no other member is caught up")?;
+    let successor = successor(&current, target).ok_or("no other member is caught up")?;
     let vote = Vote::new(current.vote.leader_id.term + 1, successor);
     let log_id = LogId::new(
         CommittedLeaderId::new(vote.leader_id.term, successor),
@@ -86,14 +86,16 @@ pub(super) async fn transfer_leadership(node: &RaftNode) -> Result<(), &'static 
 }
 
 /// Another voter that has the entire log.
-fn successor(metrics: &RaftMetrics<u64, RaftMember>) -> Option<u64> {
+fn successor(metrics: &RaftMetrics<u64, RaftMember>, target: Option<u64>) -> Option<u64> {
     let voters = metrics.membership_config.membership().voter_ids();
     let replication = metrics.replication.as_ref()?;
     let has_all = |id: &u64| {
         let matched = replication.get(id).and_then(|matched| matched.as_ref());
         matched.map(|log_id| log_id.index) >= metrics.last_log_index
     };
-    voters.filter(|id| *id != metrics.id).find(has_all)
+    voters
+        .filter(|id| *id != metrics.id && target.is_none_or(|target| target == *id))
+        .find(has_all)
 }
 
 /// Makes a member abandon its current leader.

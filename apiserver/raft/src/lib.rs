@@ -252,6 +252,7 @@ impl RaftStore {
             read: parking_lot::Mutex::new(Instant::now()),
             leaving: AtomicBool::new(false),
             full: AtomicBool::new(false),
+            stalled: tokio::sync::watch::Sender::new(None),
             claimed: parking_lot::Mutex::default(),
             lost: AtomicBool::new(false),
             is_recovered,
@@ -435,7 +436,7 @@ impl RaftStore {
             return;
         }
         let start = Instant::now();
-        match leadership_transfer::transfer_leadership(&self.node).await {
+        match leadership_transfer::transfer_leadership(&self.node, None).await {
             Ok(()) => tracing::info!(millis = start.elapsed().as_millis(), "leadership transferred"),
             Err(why) => tracing::warn!(
                 why,

@@ -216,6 +216,13 @@ impl LogStore {
         self.inner.lock().last
     }
 
+    /// Whether the entry is in the log, or was purged from it.
+    pub(super) fn contains(&self, id: LogId) -> bool {
+        let inner = self.inner.lock();
+        let reaches = |end: Option<LogId>| end.is_some_and(|end| id.index <= end.index);
+        reaches(inner.purged) || reaches(inner.last) && inner.log_id_at(id.index).is_ok_and(|own| own == Some(id))
+    }
+
     /// Reserves disk space for an append of `bytes`.
     pub(super) fn reserve(&self, bytes: usize) -> io::Result<()> {
         self.inner.lock().reserve(bytes + HEADROOM_BYTES)

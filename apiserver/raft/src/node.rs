@@ -13,11 +13,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::batcher::{Proposal, ProposalError};
+use super::disk_full;
 use super::log::LogStore;
 use super::metrics::RaftMetrics;
 use super::network::PeerClients;
 use super::state_machine::RaftStateMachineAdapter;
-use super::types::{Raft, RaftMember, Vote};
+use super::types::{LogId, Raft, RaftMember, Vote};
 
 /// How long a request waits for a leader and a response.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,8 +57,10 @@ pub(super) struct RaftNode {
     pub(super) read: Mutex<Instant>,
     /// Set when this member must never lead again.
     pub(super) leaving: AtomicBool,
-    /// The disk is full; this member must not lead until there is space.
+    /// The disk is full; this member leads only if no member with space can.
     pub(super) full: AtomicBool,
+    /// A committed entry that this member had no disk space for. It refuses requests until it has that entry.
+    pub(super) stalled: watch::Sender<Option<LogId>>,
     /// When a foreign cluster last addressed this server as one of its members.
     pub(super) claimed: Mutex<Option<Instant>>,
     /// Whether this member was removed from the cluster.
@@ -198,6 +201,9 @@ impl RaftNode {
 
     /// Submits encoded transactions to the batcher and waits for their outcomes.
     pub(super) async fn propose(&self, batch: bytes::Bytes, count: usize) -> Result<Vec<TxnOutcome>, StoreError> {
+        if self.stalled.borrow().is_some() {
+            return Err(disk_full::stalled_error());
+        }
         self.submit_proposal(batch, count, false)
             .await
             .map_err(|failure| match failure {

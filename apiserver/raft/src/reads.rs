@@ -7,6 +7,7 @@ use store::StoreError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use super::disk_full;
 use super::network::request_for_member;
 use super::node::{CurrentLeader, REQUEST_TIMEOUT, RaftNode};
 
@@ -18,8 +19,13 @@ pub(super) const READ_QUEUE_CAPACITY: usize = 4096;
 /// Runs until the last sender is dropped.
 pub(super) async fn run(node: Arc<RaftNode>, mut waiting: mpsc::Receiver<oneshot::Sender<Result<(), StoreError>>>) {
     let mut readers = Vec::new();
+    let mut stalled = node.stalled.subscribe();
     while waiting.recv_many(&mut readers, READ_QUEUE_CAPACITY).await > 0 {
-        let result = read_index_round(&node).await;
+        let result = tokio::select! {
+            biased;
+            _ = stalled.wait_for(Option::is_some) => Err(disk_full::stalled_error()),
+            result = read_index_round(&node) => result,
+        };
         for reader in readers.drain(..) {
             // The reader may have been cancelled.
             let _ = reader.send(result.clone());

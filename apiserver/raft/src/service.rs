@@ -76,13 +76,6 @@ impl RaftPeerService {
         )))
     }
 
-    fn handle_io_error(&self, e: &std::io::Error) -> Status {
-        if is_disk_full(e) {
-            disk_full::mark_disk_full(&self.node);
-        }
-        io_error_status(e)
-    }
-
     /// Adds a member with this address and promotes it to voter once it has caught up. Leader only.
     pub(super) async fn add_voter(&self, id: u64, member: RaftMember) -> Result<(), Status> {
         let raft = &self.node.raft;
@@ -213,20 +206,29 @@ impl RaftService for RaftPeerService {
             .map(types::entry_from_pb)
             .collect::<Result<_, _>>()
             .map_err(malformed)?;
-        // A new leader's blank entry always fits the headroom; otherwise reads would fail when all disks are full.
-        if !entries
+        let leader_commit = types::optional_log_id(request.leader_commit).map_err(malformed)?;
+        // A new leader resends entries that this member has, and appends a blank one, which fits the headroom. Both
+        // must be accepted, or reads would fail when all disks are full.
+        let last_known = entries.iter().rposition(|entry| self.node.log.contains(entry.log_id));
+        let new_entries = &entries[last_known.map_or(0, |position| position + 1)..];
+        if !new_entries
             .iter()
             .all(|entry| matches!(entry.payload, openraft::EntryPayload::Blank))
         {
             // openraft stops permanently if an append hits a full disk. If rejected here, the leader retries.
-            let bytes = entries.iter().map(|e| entry_size(e) + RECORD_OVERHEAD).sum();
-            self.node.log.reserve(bytes).map_err(|e| self.handle_io_error(&e))?;
+            let bytes = new_entries.iter().map(|e| entry_size(e) + RECORD_OVERHEAD).sum();
+            if let Err(error) = self.node.log.reserve(bytes) {
+                if is_disk_full(&error) {
+                    disk_full::record_refusal(&self.node, leader_commit);
+                }
+                return Err(io_error_status(&error));
+            }
         }
         let rpc = AppendEntriesRequest {
             vote: types::vote_from_pb(request.vote).map_err(malformed)?,
             prev_log_id: types::optional_log_id(request.prev_log_id).map_err(malformed)?,
             entries,
-            leader_commit: types::optional_log_id(request.leader_commit).map_err(malformed)?,
+            leader_commit,
         };
         use pb::append_entries_reply::Outcome;
         let outcome = match self.node.raft.append_entries(rpc).await.map_err(unavailable)? {
@@ -254,6 +256,7 @@ impl RaftService for RaftPeerService {
         Ok(Response::new(pb::VoteReply {
             vote: Some(types::vote_to_pb(&reply.vote)),
             vote_granted: reply.vote_granted,
+            is_full: self.node.full.load(Ordering::Acquire),
             is_led: election::has_active_leader(&self.node).await,
             last_log_id: reply.last_log_id.as_ref().map(types::log_id_to_pb),
         }))
@@ -280,12 +283,15 @@ impl RaftService for RaftPeerService {
             let reservation = self.node.log.reserve_segment();
             // Persist it before telling openraft, which purges the log immediately.
             let kept = reservation.and_then(|()| snapshots.persist(&data.path, &meta));
-            kept.map_err(|e| self.handle_io_error(&e))
+            kept.map_err(|e| io_error_status(&e))
         });
         match kept {
             Ok(path) => data.path = path,
             Err(refused) => {
                 let _ = snapshots.disk().remove(&data.path);
+                if refused.code() == tonic::Code::ResourceExhausted {
+                    disk_full::record_refusal(&self.node, meta.last_log_id);
+                }
                 return Err(refused);
             }
         }

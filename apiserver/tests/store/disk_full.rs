@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
 use raft::{RaftConfig, RaftStore};
 use store::{ReadAt, Store, StoreError, Txn};
@@ -129,19 +130,53 @@ async fn full_disk_rejects_writes_until_space_is_freed() {
     store.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_with_full_disk_does_not_block_others() {
+async fn start_member(cluster: &mut RaftTestCluster, id: u64, disk: &SmallDisk) {
+    let config = RaftConfig {
+        data_dir: disk.path().join("data"),
+        segment_bytes: 1 << 20,
+        ..cluster.config(id, &[1, 2, 3], false)
+    };
+    cluster.start_as(id, config).await;
+}
+
+async fn cluster_on_small_disks() -> (RaftTestCluster, Vec<SmallDisk>) {
     let mut cluster = RaftTestCluster::new(3);
     let disks: Vec<_> = (1..=3).map(|_| SmallDisk::mount(24)).collect();
-    let disk = |id: u64| &disks[id as usize - 1];
-    for id in 1..=3 {
-        let config = RaftConfig {
-            data_dir: disk(id).path().join("data"),
-            segment_bytes: 1 << 20,
-            ..cluster.config(id, &[1, 2, 3], false)
-        };
-        cluster.start_as(id, config).await;
+    for (id, disk) in (1..).zip(&disks) {
+        start_member(&mut cluster, id, disk).await;
     }
+    (cluster, disks)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_work_when_all_disks_are_full() {
+    let (mut cluster, disks) = cluster_on_small_disks().await;
+    let store = cluster.store(cluster.leader().await);
+    members::create(&*store, "core/configmaps/a/first", "x").await;
+    for disk in &disks {
+        disk.fill();
+    }
+    let write = |number| Txn::create(format!("core/configmaps/a/{number}"), "x".repeat(64 << 10).into());
+    let mut written = 0;
+    while store.transact(write(written)).await.is_ok() {
+        written += 1;
+        assert!(written < 500, "the disks never filled up");
+    }
+    drop(store);
+    let read = async |store: Arc<RaftStore>| store.get("core/configmaps/a/first", ReadAt::Latest).await.unwrap();
+    for id in 1..=3 {
+        assert!(read(cluster.store(id)).await.is_some());
+    }
+    let leader = cluster.leader().await;
+    cluster.kill(leader).await;
+    assert!(read(cluster.store(leader % 3 + 1)).await.is_some());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_with_full_disk_does_not_block_others() {
+    let (cluster, disks) = cluster_on_small_disks().await;
+    let disk = |id: u64| &disks[id as usize - 1];
     let full = cluster.leader().await;
     members::create(&*cluster.store(full), "core/configmaps/a/first", "x").await;
     let ballast = disk(full).fill();
@@ -157,10 +192,54 @@ async fn leader_with_full_disk_does_not_block_others() {
     })
     .await;
     assert!(unready.starts_with("no disk space for the Raft log in /"), "{unready}");
+    // Without the refusal, a request waits for its timeout, and a client with a shorter one never fails over.
+    let store = cluster.store(full);
+    let read = store.get("core/configmaps/a/first", ReadAt::Latest).await;
+    let write = store.transact(Txn::create("core/configmaps/a/no", "x".into())).await;
+    for error in [read.unwrap_err(), write.unwrap_err()] {
+        assert!(
+            matches!(&error, StoreError::Unavailable(why) if why.contains("no disk space")),
+            "{error}"
+        );
+    }
+    drop(store);
 
     std::fs::remove_file(ballast).unwrap();
     eventually("it has caught up", async || cluster.store(full).health().ok()).await;
     cluster.assert_same_everywhere(401).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_without_space_for_a_snapshot_refuses_reads() {
+    let (mut cluster, disks) = cluster_on_small_disks().await;
+    let leader = cluster.leader().await;
+    let follower = leader % 3 + 1;
+    let disk = &disks[follower as usize - 1];
+    cluster.kill(follower).await;
+    for number in 0..100 {
+        let key = format!("core/configmaps/a/{number}");
+        members::create(&*cluster.store(leader), &key, &"x".repeat(64 << 10)).await;
+    }
+    cluster.store(leader).snapshot().await.unwrap();
+    let leader_dir = disks[leader as usize - 1].path().join("data");
+    eventually("the log is purged", async || {
+        (segments(&leader_dir).len() <= 2).then_some(())
+    })
+    .await;
+    // Leave space for two segments, but not for the snapshot.
+    let ballast = std::fs::File::options().write(true).open(disk.fill()).unwrap();
+    ballast.set_len(ballast.metadata().unwrap().len() - (3 << 20)).unwrap();
+    start_member(&mut cluster, follower, disk).await;
+    eventually("reads are refused", async || {
+        let read = cluster.store(follower).get("core/configmaps/a/0", ReadAt::Latest).await;
+        read.unwrap_err().to_string().contains("no disk space").then_some(())
+    })
+    .await;
+
+    ballast.set_len(0).unwrap();
+    eventually("it has caught up", async || cluster.store(follower).health().ok()).await;
+    cluster.assert_same_everywhere(100).await;
     cluster.stop().await;
 }
 

@@ -118,6 +118,9 @@ pub struct VoteReply {
     /// Whether the member leads, or has heard of its leader of late.
     #[prost(bool, tag = "4")]
     pub is_led: bool,
+    /// Whether the member has no disk space for its log.
+    #[prost(bool, tag = "5")]
+    pub is_full: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotOpen {
