@@ -134,14 +134,22 @@ fn decide(config: &LeaderConfig, spec: Option<&LeaseSpec>, unchanged: Duration, 
     }))
 }
 
+/// A leader's attempts share one deadline. Otherwise a late one that hangs would keep it leading after its lease has
+/// expired. `since_renewal` is `None` for a candidate.
+fn attempt_timeout(config: &LeaderConfig, since_renewal: Option<Duration>) -> Duration {
+    let spent = since_renewal.unwrap_or_default().saturating_sub(config.retry_period);
+    config.renew_deadline.saturating_sub(spent)
+}
+
 impl Elector {
     async fn run(mut self, shutdown: Shutdown) {
         let mut renewed = Instant::now();
         let (mut failing, mut has_warned) = (None::<Instant>, false);
         loop {
             let deadline = self.config.renew_deadline;
+            let limit = attempt_timeout(&self.config, self.leading.borrow().then(|| renewed.elapsed()));
             let outcome = shutdown
-                .run_until(tokio::time::timeout(deadline, self.try_acquire_or_renew()))
+                .run_until(tokio::time::timeout(limit, self.try_acquire_or_renew()))
                 .await;
             let mut is_away = false;
             match outcome {
@@ -281,6 +289,15 @@ mod tests {
             lease_transitions: Some(4),
             acquire_time: Some(MicroTime(Timestamp::UNIX_EPOCH)),
             ..LeaseSpec::default()
+        }
+    }
+
+    #[test]
+    fn late_renewal_attempt_ends_before_the_lease_expires() {
+        let config = LeaderConfig::new("kube-system", "kube-scheduler", "me");
+        for (since_renewal, expected) in [(None, 10), (Some(2), 10), (Some(6), 6), (Some(11), 1), (Some(60), 0)] {
+            let timeout = attempt_timeout(&config, since_renewal.map(Duration::from_secs));
+            assert_eq!(timeout.as_secs(), expected, "{since_renewal:?}");
         }
     }
 
