@@ -119,6 +119,16 @@ impl ServerCluster {
         }
     }
 
+    fn client_config(&self, servers: [usize; 2]) -> client::Config {
+        client::Config {
+            servers: servers
+                .map(|index| format!("localhost:{}", self.ports[index].number()))
+                .into(),
+            tls: ClientTls::load(self.admin.clone()).unwrap(),
+            user_agent: "test".into(),
+        }
+    }
+
     fn client(&self, index: usize) -> TestClient {
         TestClient {
             files: self.admin.clone(),
@@ -477,14 +487,7 @@ async fn client_fails_over_from_unready_server() {
     while answered.get("/api/v1/nodes").await.0 != StatusCode::SERVICE_UNAVAILABLE {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let client = client::Client::new(client::Config {
-        servers: [3, 0]
-            .map(|index: usize| format!("localhost:{}", members.ports[index].number()))
-            .into(),
-        tls: ClientTls::load(members.admin.clone()).unwrap(),
-        user_agent: "test".into(),
-    })
-    .unwrap();
+    let client = client::Client::new(members.client_config([3, 0])).unwrap();
     let namespaces = client.api::<::api::core::v1::Namespace>();
     let refused = namespaces.get("", "default").await.unwrap_err();
     assert_eq!(refused.to_string(), "the server is starting");
@@ -498,5 +501,32 @@ async fn client_fails_over_from_unready_server() {
     assert_eq!(found.unwrap().metadata.name.as_deref(), Some("default"));
     shutdown.request();
     waiting.await.unwrap().unwrap();
+    members.end().await;
+}
+
+/// A server without quorum answers pings, and refuses a call only after this caller has given up.
+#[tokio::test(flavor = "multi_thread")]
+async fn client_with_short_timeouts_fails_over_from_server_without_quorum() {
+    let mut members = ServerCluster::start().await;
+    // A cluster of its own stands in for the other side of a partition.
+    members.ports.push(ReservedPort::reserve());
+    members.running.push(Some(members.serve(3, |_| {})));
+    members.ready(3).await;
+    members.stop(1).await;
+    members.stop(2).await;
+
+    let client = client::Client::with_fast_failover(members.client_config([0, 3])).unwrap();
+    let namespaces = client.api::<::api::core::v1::Namespace>();
+    let params = client::ListParams::default();
+    let mut failures = 0;
+    while !matches!(
+        tokio::time::timeout(Duration::from_secs(1), namespaces.list(&params)).await,
+        Ok(Ok(_))
+    ) {
+        failures += 1;
+        assert!(failures < 60, "the client stays with the server that has no quorum");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert!(failures > 0, "the server without quorum answered");
     members.end().await;
 }

@@ -33,6 +33,8 @@ struct ConnectionTimeouts {
     /// Time to wait for the ping response.
     ping: Duration,
     ping_while_idle: bool,
+    /// How many calls in a row may be cancelled without a response. A server without quorum still answers pings.
+    max_cancelled_calls: Option<u32>,
 }
 
 const DEFAULT_TIMEOUTS: ConnectionTimeouts = ConnectionTimeouts {
@@ -40,12 +42,15 @@ const DEFAULT_TIMEOUTS: ConnectionTimeouts = ConnectionTimeouts {
     silence: Duration::from_secs(10),
     ping: Duration::from_secs(5),
     ping_while_idle: true,
+    max_cancelled_calls: None,
 };
 const FAST_FAILOVER_TIMEOUTS: ConnectionTimeouts = ConnectionTimeouts {
     connect: Duration::from_secs(1),
     silence: Duration::from_secs(1),
     ping: Duration::from_secs(1),
     ping_while_idle: true,
+    // One or two are normal during a leader election, which delays all servers alike.
+    max_cancelled_calls: Some(3),
 };
 /// The largest message to accept: a chunk of a list or a batch of watch events.
 const MAX_MESSAGE: usize = 64 << 20;
@@ -147,8 +152,8 @@ impl Client {
         Self::make(config, listener, DEFAULT_TIMEOUTS)
     }
 
-    /// A client that fails over from an unresponsive server after two seconds, if there is another one. For a few
-    /// small, urgent calls.
+    /// A client that fails over from an unresponsive server after two seconds, or after three calls in a row were
+    /// cancelled by their caller's timeout. For a few small, urgent calls.
     ///
     /// # Errors
     ///
@@ -185,6 +190,7 @@ impl Client {
         let servers = Arc::new(ServerList {
             addresses: config.servers,
             connect: timeout.connect,
+            max_cancelled_calls: timeout.max_cancelled_calls,
             next: AtomicUsize::new(0),
             current: ActiveConnections::default(),
             activity: activity.clone(),
@@ -255,6 +261,7 @@ impl Client {
 pub(crate) struct ServerList {
     addresses: ServerAddresses,
     connect: Duration,
+    max_cancelled_calls: Option<u32>,
     next: AtomicUsize,
     current: ActiveConnections,
     pub(crate) activity: Arc<ApiActivity>,
@@ -289,6 +296,15 @@ impl ServerList {
             }
         }
         Err(last.unwrap_or_else(|| std::io::ErrorKind::NotFound.into()))
+    }
+
+    /// Records the end of a call, and fails over if too many in a row were cancelled.
+    pub(crate) fn record_call(&self, lane: usize, was_cancelled: bool) {
+        if let Some(limit) = self.max_cancelled_calls
+            && self.current.record_call(lane, was_cancelled) >= limit
+        {
+            self.fail_over(lane);
+        }
     }
 
     /// Fails over to the next server, because the one on this lane is unavailable.

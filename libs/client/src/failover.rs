@@ -26,12 +26,28 @@ pub(crate) struct ActiveConnections(Mutex<Vec<ActiveConnection>>);
 struct ActiveConnection {
     lane: usize,
     server: String,
+    /// Calls that were cancelled since the last one that completed.
+    cancelled_calls: u32,
     leave: Arc<AbortSignal>,
 }
 
 impl ActiveConnections {
     pub(crate) fn is_connected_to(&self, lane: usize, server: &str) -> bool {
         self.0.lock().iter().any(|it| it.lane == lane && it.server == server)
+    }
+
+    /// Records the end of a call. Returns how many calls in a row were cancelled on the lane's connection.
+    pub(crate) fn record_call(&self, lane: usize, was_cancelled: bool) -> u32 {
+        let mut connections = self.0.lock();
+        let Some(connection) = connections.iter_mut().find(|connection| connection.lane == lane) else {
+            return 0;
+        };
+        connection.cancelled_calls = if was_cancelled {
+            connection.cancelled_calls + 1
+        } else {
+            0
+        };
+        connection.cancelled_calls
     }
 
     /// Aborts all connections to this lane's server and returns its address; `None` if already done.
@@ -55,6 +71,7 @@ impl ActiveConnections {
         in_use.push(ActiveConnection {
             lane,
             server: server.to_owned(),
+            cancelled_calls: 0,
             leave: leave.clone(),
         });
         AbortableStream { stream, leave }
@@ -173,6 +190,19 @@ impl Channel {
     }
 }
 
+/// Reports the end of a call when dropped, so that a cancelled call is reported too.
+struct CallGuard<'a> {
+    servers: &'a super::connection::ServerList,
+    lane: usize,
+    is_pending: bool,
+}
+
+impl Drop for CallGuard<'_> {
+    fn drop(&mut self) {
+        self.servers.record_call(self.lane, self.is_pending);
+    }
+}
+
 type HttpResult = std::result::Result<http::Response<Body>, transport::Error>;
 
 impl tower::Service<http::Request<Body>> for Channel {
@@ -198,7 +228,14 @@ impl tower::Service<http::Request<Body>> for Channel {
             }
         };
         Box::pin(async move {
+            let mut guard = CallGuard {
+                servers: &servers,
+                lane,
+                is_pending: true,
+            };
             let response = response.await;
+            guard.is_pending = false;
+            drop(guard);
             // A rejection carries its status in the headers.
             let refusal = |response: &http::Response<Body>| tonic::Status::from_header_map(response.headers());
             let status = response
