@@ -57,23 +57,21 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A resource by group, version and plural.
 pub(crate) type Gvr = (&'static str, &'static str, &'static str);
 
-/// Creates missing objects, retrying until done. Returns `false` on shutdown.
-pub(crate) async fn run(
-    registry: &Arc<Registry>,
-    config: &Config,
-    leases: &ServerLeases,
-    progress: &StartupProgress,
-    shutdown: &Shutdown,
-) -> bool {
+/// Creates missing objects, retrying until done.
+pub(crate) async fn run(registry: &Arc<Registry>, config: &Config, leases: &ServerLeases, progress: &StartupProgress) {
     let boot = Bootstrap { registry, config };
-    loop {
-        match boot.once(leases, progress).await {
-            Ok(()) => return true,
-            Err(error) => tracing::warn!(%error, "cluster is not set up yet"),
+    retry("cluster is not set up yet", || boot.once(leases, progress)).await;
+}
+
+/// Repeats a startup step until it succeeds. Logs an error only if it differs from the previous one.
+pub(crate) async fn retry<E: ToString, F: Future<Output = Result<(), E>>>(message: &str, step: impl Fn() -> F) {
+    let mut logged = String::new();
+    while let Err(error) = step().await.map_err(|error| error.to_string()) {
+        if error != logged {
+            tracing::warn!(%error, "{message}");
+            logged = error;
         }
-        if shutdown.run_until(tokio::time::sleep(RETRY_INTERVAL)).await.is_none() {
-            return false;
-        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -12,6 +12,7 @@ use access::authz::{self, Authorizers};
 use admission::webhook::AdmissionWebhooks;
 use admission::{AdmissionChain, PluginContext as AdmissionContext};
 use anyhow::Context;
+use bootstrap::retry;
 use daemon::config::ConfigError;
 use daemon::health::{DaemonStatus, HealthScope};
 use daemon::http::ServerLimits;
@@ -286,32 +287,27 @@ async fn start(
 ) {
     let registry = &state.registry;
     let ready = async {
-        while let Some(Err(error)) = match raft {
-            Some(raft) => Some(raft.ready().await),
-            None => None,
-        } {
-            tracing::info!(%error, "waiting for the store");
-            tokio::time::sleep(Duration::from_millis(200)).await;
+        if let Some(raft) = raft {
+            retry("waiting for the store", || raft.ready()).await;
         }
         progress.finish(StartupStep::Store);
-        while let Err(error) = authorizers.start(registry.store().clone(), shutdown.clone()).await {
-            tracing::warn!(%error, "waiting for roles");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        retry("waiting for roles", || {
+            authorizers.start(registry.store().clone(), shutdown.clone())
+        })
+        .await;
         progress.finish(StartupStep::AuthorizerCaches);
-        while let Err(error) = registry::crd_controller::start(registry.clone(), shutdown.clone()).await {
-            tracing::warn!(%error, "waiting for CRDs");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        retry("waiting for CRDs", || {
+            registry::crd_controller::start(registry.clone(), shutdown.clone())
+        })
+        .await;
         progress.finish(StartupStep::CustomResources);
-        let done = bootstrap::run(registry, config, leases, progress, shutdown).await;
-        while let Err(error) = authorizers.catch_up(&**registry.store()).await {
-            tracing::warn!(%error, "waiting for the default roles");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-        done
+        bootstrap::run(registry, config, leases, progress).await;
+        retry("waiting for the default roles", || {
+            authorizers.catch_up(&**registry.store())
+        })
+        .await;
     };
-    if shutdown.run_until(ready).await != Some(true) {
+    if shutdown.run_until(ready).await.is_none() {
         return;
     }
     state.started.store(true, Ordering::Relaxed);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use api::{At, Error};
 use async_trait::async_trait;
 use daemon::Shutdown;
+use egress::failure_latch::FailureLatch;
 use extensions::definition::{CompiledCrd, SerializedSchema, condition, split_schemas};
 use extensions::status;
 use jiff::Timestamp;
@@ -287,15 +288,17 @@ struct CrdFinalizer {
 
 impl CrdFinalizer {
     async fn run(self) {
+        let latch = FailureLatch::default();
         loop {
             match self.step().await {
                 Ok(true) => return,
-                Ok(false) => tokio::time::sleep(CLEANUP_RETRY_INTERVAL).await,
-                Err(error) => {
+                Ok(false) => _ = latch.record_success(),
+                Err(error) if latch.record_failure() => {
                     tracing::warn!(key = self.key, %error, "cannot delete the objects of a CRD");
-                    tokio::time::sleep(CLEANUP_RETRY_INTERVAL).await;
                 }
+                Err(_) => {}
             }
+            tokio::time::sleep(CLEANUP_RETRY_INTERVAL).await;
         }
     }
 
