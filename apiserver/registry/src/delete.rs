@@ -57,8 +57,17 @@ enum DeletionPlan {
 const ORPHANED_JOB_PODS_WARNING: &str = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set \
      propagationPolicy=Orphan to suppress this warning";
 
-fn plan_deletion(strategy: &dyn Strategy, object: &Value, options: &DeleteOptions, now: Timestamp) -> DeletionPlan {
+fn plan_deletion(
+    strategy: &dyn Strategy,
+    object: &Value,
+    options: &DeleteOptions,
+    cause: DeletionCause,
+    now: Timestamp,
+) -> DeletionPlan {
     let mut new = object.clone();
+    if cause == DeletionCause::Eviction {
+        evict::mark_evicted(&mut new, now);
+    }
     if strategy.has_dependents() {
         let default = strategy.orphans_by_default().then_some(DeletionPropagation::Orphan);
         set_finalizers(&mut new, options.propagation.or(default));
@@ -177,10 +186,8 @@ impl Registry {
                 return Err(access.not_found());
             };
             let _memory = self.reserve_for_stored(access, &entry).await?;
-            let mut object = kind.stored_value(&*self.convert_entry(kind, entry.clone()).await?)?;
+            let object = kind.stored_value(&*self.convert_entry(kind, entry.clone()).await?)?;
             check_preconditions(access, options, &object)?;
-            let has_new_condition =
-                cause == DeletionCause::Eviction && evict::mark_evicted(&mut object, Timestamp::now());
             let request = asking.admission_request(
                 AdmissionOperation::Delete,
                 Some(&object),
@@ -195,10 +202,7 @@ impl Registry {
             if options.propagation.is_none() && &*kind.info.group == "batch" && kind.strategy.orphans_by_default() {
                 warnings.push(ORPHANED_JOB_PODS_WARNING.to_owned());
             }
-            let plan = match plan_deletion(&*kind.strategy, &object, options, Timestamp::now()) {
-                DeletionPlan::Wait if has_new_condition => DeletionPlan::Mark(object.clone()),
-                plan => plan,
-            };
+            let plan = plan_deletion(&*kind.strategy, &object, options, cause, Timestamp::now());
             let (step, gone) = match plan {
                 DeletionPlan::Wait => {
                     return Ok(DeleteResult {
@@ -367,6 +371,10 @@ mod tests {
     }
     static PLAIN: types::strategy::GenericStrategy = types::strategy::GenericStrategy { generation: true };
 
+    fn plan(strategy: &dyn Strategy, object: &Value, options: &DeleteOptions, now: Timestamp) -> DeletionPlan {
+        plan_deletion(strategy, object, options, DeletionCause::Client, now)
+    }
+
     fn now() -> Timestamp {
         "2026-01-01T00:00:00Z".parse().unwrap()
     }
@@ -375,7 +383,7 @@ mod tests {
     fn plain_object_is_removed_immediately() {
         let object = json!({"metadata": {"name": "a"}});
         assert_eq!(
-            plan_deletion(&PLAIN, &object, &DeleteOptions::default(), now()),
+            plan(&PLAIN, &object, &DeleteOptions::default(), now()),
             DeletionPlan::Remove(None)
         );
     }
@@ -383,13 +391,13 @@ mod tests {
     #[test]
     fn object_with_finalizer_is_only_marked() {
         let object = json!({"metadata": {"name": "a", "generation": 1, "finalizers": ["x/y"]}});
-        let DeletionPlan::Mark(marked) = plan_deletion(&PLAIN, &object, &DeleteOptions::default(), now()) else {
+        let DeletionPlan::Mark(marked) = plan(&PLAIN, &object, &DeleteOptions::default(), now()) else {
             panic!("not marked")
         };
         assert_eq!(meta::text(&marked, "deletionTimestamp"), "2026-01-01T00:00:00Z");
         assert_eq!(meta::generation(&marked), 2);
         assert_eq!(
-            plan_deletion(&PLAIN, &marked, &DeleteOptions::default(), now()),
+            plan(&PLAIN, &marked, &DeleteOptions::default(), now()),
             DeletionPlan::Wait
         );
     }
@@ -405,7 +413,7 @@ mod tests {
                 propagation: Some(propagation),
                 ..DeleteOptions::default()
             };
-            let DeletionPlan::Mark(marked) = plan_deletion(&PLAIN, &object, &options, now()) else {
+            let DeletionPlan::Mark(marked) = plan(&PLAIN, &object, &options, now()) else {
                 panic!("not marked")
             };
             assert_eq!(meta::finalizers(&marked), [finalizer]);
@@ -413,10 +421,7 @@ mod tests {
                 propagation: Some(DeletionPropagation::Background),
                 ..DeleteOptions::default()
             };
-            assert_eq!(
-                plan_deletion(&PLAIN, &marked, &background, now()),
-                DeletionPlan::Remove(None)
-            );
+            assert_eq!(plan(&PLAIN, &marked, &background, now()), DeletionPlan::Remove(None));
         }
     }
 
@@ -427,33 +432,30 @@ mod tests {
             grace_period_seconds: Some(grace),
             ..DeleteOptions::default()
         };
-        let DeletionPlan::Mark(marked) = plan_deletion(&GracefulStrategy, &object, &with(30), now()) else {
+        let DeletionPlan::Mark(marked) = plan(&GracefulStrategy, &object, &with(30), now()) else {
             panic!("not marked")
         };
         assert_eq!(meta::text(&marked, "deletionTimestamp"), "2026-01-01T00:00:30Z");
-        assert_eq!(
-            plan_deletion(&GracefulStrategy, &marked, &with(60), now()),
-            DeletionPlan::Wait
-        );
-        let DeletionPlan::Mark(long) = plan_deletion(&GracefulStrategy, &object, &with(60), now()) else {
+        assert_eq!(plan(&GracefulStrategy, &marked, &with(60), now()), DeletionPlan::Wait);
+        let DeletionPlan::Mark(long) = plan(&GracefulStrategy, &object, &with(60), now()) else {
             panic!("not marked")
         };
         assert_eq!(
-            plan_deletion(&GracefulStrategy, &long, &DeleteOptions::default(), now()),
+            plan(&GracefulStrategy, &long, &DeleteOptions::default(), now()),
             DeletionPlan::Wait
         );
-        let DeletionPlan::Mark(sooner) = plan_deletion(&GracefulStrategy, &marked, &with(5), now()) else {
+        let DeletionPlan::Mark(sooner) = plan(&GracefulStrategy, &marked, &with(5), now()) else {
             panic!("not marked")
         };
         assert_eq!(meta::text(&sooner, "deletionTimestamp"), "2026-01-01T00:00:05Z");
-        let DeletionPlan::Remove(Some(last)) = plan_deletion(&GracefulStrategy, &sooner, &with(0), now()) else {
+        let DeletionPlan::Remove(Some(last)) = plan(&GracefulStrategy, &sooner, &with(0), now()) else {
             panic!("its time is over");
         };
         assert_eq!(last["metadata"]["deletionGracePeriodSeconds"], 0);
 
         // Nine seconds later, the seven-second grace period has already passed.
         let later = now() + SignedDuration::from_secs(9);
-        let DeletionPlan::Mark(late) = plan_deletion(&GracefulStrategy, &marked, &with(7), later) else {
+        let DeletionPlan::Mark(late) = plan(&GracefulStrategy, &marked, &with(7), later) else {
             panic!("not marked")
         };
         assert_eq!(
@@ -464,7 +466,7 @@ mod tests {
             ("2026-01-01T00:00:09Z", &json!(1))
         );
         assert!(matches!(
-            plan_deletion(&GracefulStrategy, &marked, &with(0), later),
+            plan(&GracefulStrategy, &marked, &with(0), later),
             DeletionPlan::Remove(Some(_))
         ));
     }

@@ -164,12 +164,10 @@ impl Registry {
     }
 }
 
-/// Sets the `DisruptionTarget` condition, and returns whether the pod changed.
-pub(super) fn mark_evicted(pod: &mut Value, now: Timestamp) -> bool {
-    let before = condition(pod, "DisruptionTarget").cloned();
+/// Sets the `DisruptionTarget` condition.
+pub(super) fn mark_evicted(pod: &mut Value, now: Timestamp) {
     let (reason, message) = ("EvictionByEvictionAPI", "Eviction API: evicting");
     set_condition(pod, "DisruptionTarget", true, reason, message, now);
-    condition(pod, "DisruptionTarget") != before.as_ref()
 }
 
 /// Whether a budget's selector matches these labels. A budget without a selector matches nothing.
