@@ -110,9 +110,7 @@ pub(crate) fn conditions(list: &FieldCursor<'_>, errors: &mut ErrorList) {
         if generation.number() < 0 {
             generation.invalid(errors, "must be greater than or equal to zero");
         }
-        if condition.get("lastTransitionTime").is_empty() {
-            condition.get("lastTransitionTime").required(errors, "");
-        }
+        condition.require(errors, &["lastTransitionTime"]);
         let reason = condition.get("reason");
         let message = condition.get("message");
         let bytes = reason.str().as_bytes();

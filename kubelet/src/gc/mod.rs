@@ -10,6 +10,7 @@ use crate::isolation::{KeyedSemaphore, catch_panic};
 use crate::logs::links;
 use crate::metrics::Metrics;
 use crate::pinning::PinningManager;
+use crate::pods::status::is_terminal;
 use crate::pods::{MIN_GRACE_SECONDS, PodWorkers};
 use crate::runtime::cgroups::CgroupManager;
 use crate::runtime::images::ImagePuller as Puller;
@@ -18,7 +19,6 @@ use crate::runtime::model::ObservedContainerState;
 use crate::runtime::{CriClient, CriError};
 use crate::volumes::NodeVolumes;
 use anyhow::Context as _;
-use api::core::v1::Pod;
 use daemon::failure_log::FailureLog;
 use failures::ErrorCollector;
 use futures_util::future::{BoxFuture, try_join_all};
@@ -133,7 +133,11 @@ impl GarbageCollector {
     /// Under disk pressure, removes all dispensable dead containers and unused images.
     pub async fn reclaim_all(&self) -> anyhow::Result<()> {
         let containers = self.targets.runtime.list_containers(None).await?;
-        let over = self.pods.list().into_iter().filter(|pod| is_terminal(pod));
+        let over = self
+            .pods
+            .list()
+            .into_iter()
+            .filter(|pod| pod.status.as_ref().is_some_and(is_terminal));
         let over: BTreeSet<String> = over.filter_map(|pod| pod.metadata.uid.clone()).collect();
         let removals = dispensable_containers(&containers, &over)
             .into_iter()
@@ -304,11 +308,6 @@ fn surplus_containers(containers: &[cri::Container]) -> Vec<&cri::Container> {
 /// even ones not yet known, need their last container to know what not to restart.
 fn dispensable_containers<'a>(containers: &'a [cri::Container], over: &BTreeSet<String>) -> Vec<&'a cri::Container> {
     dead_containers(containers, |uid| usize::from(!over.contains(uid)))
-}
-
-fn is_terminal(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 /// Dead containers except the newest `keep` of each pod and name.

@@ -3,7 +3,7 @@
 use super::conditions;
 use super::own_status::merge_status;
 use super::stage::TerminationCause;
-use super::status::{self, PodStatusInputs};
+use super::status::{self, PodStatusInputs, is_terminal};
 use super::status_reporter::with_status;
 use super::worker::PodWorker;
 use crate::runtime::resources::qos;
@@ -15,7 +15,6 @@ impl PodWorker {
     /// Generates the status, submits it if it changed, and returns whether the pod has finished. A terminal phase frees
     /// the pod's resources for the scheduler, so it is submitted only when the pod is `over`.
     pub(super) fn publish_status(&mut self, now: Timestamp, over: bool) -> bool {
-        let is_terminal = |status: &PodStatus| matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
         let last = self.reporter.last_status();
         if last.is_none() && self.pod.status.as_ref().is_some_and(is_terminal) {
             // The pod finished before this kubelet started; its status is more complete than the runtime's state.

@@ -23,6 +23,10 @@ pub(crate) struct WaitingState {
     pub message: String,
 }
 
+pub(crate) fn is_terminal(status: &PodStatus) -> bool {
+    matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
+}
+
 /// The IDs of running containers that are ready and started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContainerReadiness {

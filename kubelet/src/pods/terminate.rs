@@ -7,13 +7,10 @@ use super::workers::PodUpdate;
 use crate::cluster::ClusterApiError;
 use crate::runtime::sandbox::{format_pod, pod_log_directory};
 use crate::runtime::userns;
-use daemon::backoff::BackoffSchedule;
 use jiff::Timestamp;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The maximum is low, because a replacement pod may be waiting for the volumes or devices.
-const CLEANUP_BACKOFF: BackoffSchedule = BackoffSchedule::new(Duration::from_secs(1), Duration::from_secs(10));
 /// A cgroup stays busy for a moment after the runtime reports that its processes have exited.
 const CGROUP_REMOVAL_PAUSES: [Duration; 3] = [
     Duration::from_millis(50),
@@ -38,7 +35,7 @@ impl PodWorker {
                 self.record_sync_error("clean up", &error);
                 return self.back_off_cleanup();
             }
-            self.cleanup_failures = 0;
+            self.cleanup_backoff.reset();
             self.deps.admission.admitted.remove(&self.uid());
             self.transition(PodStageEvent::Cleared);
         } else {
@@ -129,8 +126,7 @@ impl PodWorker {
     }
 
     fn back_off_cleanup(&mut self) -> SyncOutcome {
-        self.cleanup_failures = self.cleanup_failures.saturating_add(1);
-        let delay = CLEANUP_BACKOFF.delay_after(self.cleanup_failures);
+        let delay = self.cleanup_backoff.next_delay();
         SyncOutcome::Wait(Timestamp::now().checked_add(delay).ok())
     }
 

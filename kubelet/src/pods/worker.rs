@@ -26,6 +26,7 @@ use crate::runtime::sandbox::format_pod;
 use crate::shutdown;
 use crate::volumes::manager::VolumeManager;
 use api::core::v1::Pod;
+use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
@@ -87,7 +88,7 @@ pub(super) struct PodWorker {
     pub(super) measure_at: Timestamp,
     /// Paces the deletion of the pod's object, from the first attempt on.
     pub(super) deletion: Option<WritePacer>,
-    pub(super) cleanup_failures: u32,
+    pub(super) cleanup_backoff: Backoff,
     /// Held while the runtime creates a sandbox or starts a container. Cancelling such a call makes containerd leak a
     /// shim and report a start error, so termination waits for it.
     pub(super) uninterrupted: Arc<tokio::sync::Mutex<()>>,
@@ -150,7 +151,8 @@ impl PodWorker {
                 .checked_add(storage::CHECK_PERIOD)
                 .unwrap_or(Timestamp::MAX),
             deletion: None,
-            cleanup_failures: 0,
+            // The maximum is low, because a replacement pod may be waiting for the volumes or devices.
+            cleanup_backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(10)),
             uninterrupted: Arc::default(),
             has_started: false,
         }
