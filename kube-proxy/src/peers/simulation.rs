@@ -303,18 +303,16 @@ fn flapping_link_stays_avoided_until_it_is_stable() {
     for seed in testing::seeds(40) {
         let mut simulation = Simulation::new(seed, 2, 0.05);
         simulation.run(10 * SECOND);
+        let mut rounds_in_use = 0;
         for _ in 0..50 {
             simulation.cut(0);
             simulation.run(3 * SECOND);
             simulation.repair(0);
             simulation.run_up_to(5 * SECOND);
+            rounds_in_use += usize::from(simulation.avoided.is_empty());
         }
-        // One of the few recoveries may have come in the last round.
-        simulation.cut(0);
-        simulation.run(4 * SECOND);
-        assert_eq!(simulation.avoided, [0]);
+        assert!(rounds_in_use < 10, "{rounds_in_use}");
         assert!(simulation.transitions <= 9, "{}", simulation.transitions);
-        simulation.repair(0);
         simulation.run(300 * SECOND);
         assert!(simulation.avoided.is_empty());
     }

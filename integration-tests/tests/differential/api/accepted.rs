@@ -632,7 +632,6 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         when: |exchange, _| {
             let terms = exchange.sent["allowedTopologies"].as_array().into_iter().flatten();
             exchange.history.is_empty("matchLabelExpressions")
-                || exchange.sent.to_string().contains("{}")
                 || terms.map(|term| &term["matchLabelExpressions"]).any(Value::is_null)
         },
         targets: &[(
@@ -782,13 +781,15 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
     },
     Rule {
         reason: "tolerations that differ only in their duration are not duplicates, as in earlier releases",
-        when: |exchange, _| {
-            let tolerations = exchange.sent["scheduling"]["tolerations"]
+        when: |exchange, difference| {
+            let reported = sent_parent(exchange, difference, "tolerationSeconds");
+            let mut tolerations = exchange.sent["scheduling"]["tolerations"]
                 .as_array()
-                .map_or(&[][..], Vec::as_slice);
-            tolerations
-                .windows(2)
-                .any(|pair| pair[0]["tolerationSeconds"] != pair[1]["tolerationSeconds"])
+                .into_iter()
+                .flatten();
+            tolerations.any(|other| {
+                other["key"] == reported["key"] && other["tolerationSeconds"] != reported["tolerationSeconds"]
+            })
         },
         targets: &[(
             "/runtimeclasses",
