@@ -21,10 +21,9 @@ use super::disk::{OpenMode, SequentialFile, run_blocking};
 use super::formation::{ProbeResult, probe};
 use super::network::{PeerTransport, TARGET_MEMBER_KEY};
 use super::node::{CurrentLeader, REQUEST_TIMEOUT, RaftNode, not_leader};
-use super::segment::RECORD_OVERHEAD;
 use super::snapshot::{self, SnapshotReceiver, SnapshotStore};
 use super::start_error::is_disk_full;
-use super::types::{self, LogId, RaftMember, entry_size};
+use super::types::{self, LogId, RaftMember};
 use super::{disk_full, election, identity, reads};
 
 #[derive(Debug, Clone)]
@@ -200,30 +199,17 @@ impl RaftService for RaftPeerService {
                 self.node.record_foreign_cluster();
             }
         })?;
-        let entries: Vec<_> = request
+        let mut entries: Vec<_> = request
             .entries
             .into_iter()
             .map(types::entry_from_pb)
             .collect::<Result<_, _>>()
             .map_err(malformed)?;
         let leader_commit = types::optional_log_id(request.leader_commit).map_err(malformed)?;
-        // A new leader resends entries that this member has, and appends a blank one, which fits the headroom. Both
-        // must be accepted, or reads would fail when all disks are full.
-        let last_known = entries.iter().rposition(|entry| self.node.log.contains(entry.log_id));
-        let new_entries = &entries[last_known.map_or(0, |position| position + 1)..];
-        if !new_entries
-            .iter()
-            .all(|entry| matches!(entry.payload, openraft::EntryPayload::Blank))
-        {
-            // openraft stops permanently if an append hits a full disk. If rejected here, the leader retries.
-            let bytes = new_entries.iter().map(|e| entry_size(e) + RECORD_OVERHEAD).sum();
-            if let Err(error) = self.node.log.reserve(bytes) {
-                if is_disk_full(&error) {
-                    disk_full::record_refusal(&self.node, leader_commit);
-                }
-                return Err(io_error_status(&error));
-            }
-        }
+        let accepted =
+            disk_full::reserve_entries(&self.node, &entries, leader_commit).map_err(|e| io_error_status(&e))?;
+        let partial_end = (accepted < entries.len()).then(|| entries[accepted - 1].log_id);
+        entries.truncate(accepted);
         let rpc = AppendEntriesRequest {
             vote: types::vote_from_pb(request.vote).map_err(malformed)?,
             prev_log_id: types::optional_log_id(request.prev_log_id).map_err(malformed)?,
@@ -232,7 +218,10 @@ impl RaftService for RaftPeerService {
         };
         use pb::append_entries_reply::Outcome;
         let outcome = match self.node.raft.append_entries(rpc).await.map_err(unavailable)? {
-            AppendEntriesResponse::Success => Outcome::Success(true),
+            AppendEntriesResponse::Success => match partial_end {
+                Some(id) => Outcome::PartialSuccess(types::log_id_to_pb(&id)),
+                None => Outcome::Success(true),
+            },
             AppendEntriesResponse::PartialSuccess(Some(id)) => Outcome::PartialSuccess(types::log_id_to_pb(&id)),
             AppendEntriesResponse::PartialSuccess(None) => {
                 return Err(Status::internal("partial success without an id"));

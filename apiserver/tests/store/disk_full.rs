@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use proto::raft as pb;
 use raft::{RaftConfig, RaftStore};
 use store::{ReadAt, Store, StoreError, Txn};
 
@@ -240,6 +241,58 @@ async fn member_without_space_for_a_snapshot_refuses_reads() {
     ballast.set_len(0).unwrap();
     eventually("it has caught up", async || cluster.store(follower).health().ok()).await;
     cluster.assert_same_everywhere(100).await;
+    cluster.stop().await;
+}
+
+/// A new leader serves no reads until its blank entry is committed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_member_accepts_the_blank_entry_before_a_write_that_does_not_fit() {
+    let (mut cluster, disks) = cluster_on_small_disks().await;
+    members::create(&*cluster.store(1), "core/configmaps/a/first", "x").await;
+    cluster.assert_same_everywhere(1).await;
+    let leader_id = Some(pb::LeaderId {
+        term: 100,
+        node_id: cluster.raft_id(2).await,
+    });
+    cluster.kill(2).await;
+    cluster.kill(3).await;
+    disks[0].fill();
+    let mut client = cluster.client(1).await;
+    let target = cluster.raft_id(1).await;
+
+    let vote = Some(pb::Vote {
+        leader_id,
+        committed: true,
+    });
+    let mut request = tonic::Request::new(pb::VoteRequest {
+        vote,
+        last_log_id: None,
+    });
+    request.metadata_mut().insert("keelson-member", target.into());
+    let last = client.vote(request).await.unwrap().into_inner().last_log_id.unwrap();
+    let id = |offset| pb::LogId {
+        leader_id,
+        index: last.index + offset,
+    };
+    let entry = |offset, payload| pb::Entry {
+        log_id: Some(id(offset)),
+        payload: Some(payload),
+    };
+    let mut request = tonic::Request::new(pb::AppendEntriesRequest {
+        vote,
+        prev_log_id: Some(last),
+        entries: vec![
+            entry(1, pb::entry::Payload::Blank(true)),
+            entry(2, pb::entry::Payload::Transactions(vec![0; 1 << 20].into())),
+        ],
+        leader_commit: None,
+    });
+    request.metadata_mut().insert("keelson-member", target.into());
+    let reply = client.append_entries(request).await.unwrap().into_inner();
+    assert_eq!(
+        reply.outcome,
+        Some(pb::append_entries_reply::Outcome::PartialSuccess(id(1)))
+    );
     cluster.stop().await;
 }
 
