@@ -127,6 +127,8 @@ pub(crate) fn resolve_resource_ref(
         return Err(FieldRefError::Resource(path.to_owned()));
     }
     let amount = match kind {
+        // Huge pages are never overcommitted, so a container without a limit cannot use the node's.
+        "limits" if name.starts_with("hugepages-") => milli(limits, name),
         "limits" => milli(limits, name)
             .filter(|amount| *amount > 0)
             .or_else(|| milli(pod.spec.as_ref()?.resources.as_ref()?.limits.as_ref(), name))
@@ -219,7 +221,11 @@ mod tests {
     #[test]
     fn resources_are_rounded_up_and_fall_back_to_the_node() {
         let facts = PodRuntimeInfo {
-            allocatable: [("cpu".to_owned(), Quantity("2".into()))].into(),
+            allocatable: [
+                ("cpu".to_owned(), Quantity("2".into())),
+                ("hugepages-2Mi".to_owned(), Quantity("1Gi".into())),
+            ]
+            .into(),
             ..Default::default()
         };
         let read = |resource_name: &str, divisor: Option<&str>| {
@@ -235,6 +241,7 @@ mod tests {
         assert_eq!(read("requests.cpu", None).as_deref(), Ok("1"));
         assert_eq!(read("requests.cpu", Some("1m")).as_deref(), Ok("250"));
         assert_eq!(read("limits.cpu", None).as_deref(), Ok("2"));
+        assert_eq!(read("limits.hugepages-2Mi", None).as_deref(), Ok("0"));
         assert!(read("limits.gpu", None).is_err());
     }
 }
