@@ -215,8 +215,6 @@ def virtual_machine(logs: Path) -> Iterator[None]:
     try:
         wait_for_boot(EMULATED, process, console)
         EMULATED.run(network_script(EMULATED))
-        # These profiles allow everything, but an unconfined container inherits their name, and a spec reads it.
-        EMULATED.run("systemctl start apparmor; apparmor_parser --remove /etc/apparmor.d/crun /etc/apparmor.d/runc")
         yield
     finally:
         process.kill()
