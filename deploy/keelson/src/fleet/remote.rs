@@ -149,10 +149,15 @@ impl Remote {
         let error = String::from_utf8_lossy(&output.stderr);
         let error = error.trim().trim_start_matches("keelson: ");
         let is_prompt = error.contains("Permission denied") || error.contains("Host key");
-        if output.status.code() == Some(SSH_FAILED) && is_prompt {
-            anyhow!("{name}: {error} (SSH must work without a prompt for a password or host key)")
-        } else {
-            anyhow!("{name}: {error}")
+        match output.status.code() {
+            Some(SSH_FAILED) if is_prompt => {
+                anyhow!("{name}: {error} (SSH must work without a prompt for a password or host key)")
+            }
+            Some(SSH_FAILED) if error.is_empty() => {
+                anyhow!("{name}: the SSH connection was lost; check that the host is up")
+            }
+            _ if error.is_empty() => anyhow!("{name}: a command failed without a message ({})", output.status),
+            _ => anyhow!("{name}: {error}"),
         }
     }
 
@@ -236,4 +241,36 @@ pub fn stay_until_released(check: impl Fn() -> Result<()>) -> Result<()> {
         check()?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_without_output_still_has_a_cause() {
+        use std::os::unix::process::ExitStatusExt;
+
+        let remote = Remote {
+            name: "node-2".into(),
+            control_plane: false,
+            target: None,
+        };
+        for (code, stderr, expected) in [
+            (
+                255,
+                "",
+                "node-2: the SSH connection was lost; check that the host is up",
+            ),
+            (3, "\n", "node-2: a command failed without a message (exit status: 3)"),
+            (1, "keelson: no space\n", "node-2: no space"),
+        ] {
+            let output = Output {
+                status: ExitStatusExt::from_raw(code << 8),
+                stdout: Vec::new(),
+                stderr: stderr.into(),
+            };
+            assert_eq!(remote.failure(&output).to_string(), expected);
+        }
+    }
 }
