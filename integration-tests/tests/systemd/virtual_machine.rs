@@ -34,7 +34,17 @@ impl VirtualMachine {
         let qemu = Command::new("setpriv")
             // Kill qemu with the test, however the test ends.
             .args(["--pdeathsig=KILL", "qemu-system-x86_64"])
-            .args(["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", "2", "-m", "3072"])
+            // Under qemu 7.2, the kernel can panic with corrupt flags where its allocator retries a cmpxchg16b.
+            .args([
+                "-accel",
+                "tcg,thread=multi",
+                "-cpu",
+                "max,-cx16",
+                "-smp",
+                "2",
+                "-m",
+                "3072",
+            ])
             .args(["-display", "none", "-monitor", "none", "-nic", "none"])
             .args(["-append", "console=ttyS0 root=/dev/vda rw quiet", "-kernel"])
             .arg(disk.join("kernel"))

@@ -201,7 +201,8 @@ def virtual_machine(logs: Path) -> Iterator[None]:
     """Boots EMULATED under qemu's software emulation, with Debian 13's kernel and cgroup v2."""
     console = logs / f"{EMULATED.name}-console.log"
     qemu = [
-        *("qemu-system-x86_64", "-accel", "tcg,thread=multi", "-cpu", "Westmere", "-smp", "2", "-m", "4096"),
+        # Under qemu 7.2, the kernel can panic with corrupt flags where its allocator retries a cmpxchg16b.
+        *("qemu-system-x86_64", "-accel", "tcg,thread=multi", "-cpu", "Westmere,-cx16", "-smp", "2", "-m", "4096"),
         *("-nodefaults", "-display", "none", "-serial", "stdio", "-kernel", "kernel", "-initrd", "initrd"),
         *("-append", "console=ttyS0 quiet systemd.ssh_auto=no net.ifnames=0 mitigations=off hugepages=256"),
         *("-drive", "file=disk,format=raw,if=virtio,cache=unsafe,snapshot=on"),
