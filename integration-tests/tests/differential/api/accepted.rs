@@ -632,6 +632,8 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         when: |exchange, _| {
             let terms = exchange.sent["allowedTopologies"].as_array().into_iter().flatten();
             exchange.history.is_empty("matchLabelExpressions")
+                // In a JSON patch, the terms are the value of an operation.
+                || exchange.sent.to_string().contains("{}")
                 || terms.map(|term| &term["matchLabelExpressions"]).any(Value::is_null)
         },
         targets: &[(
