@@ -10,6 +10,7 @@ use access::authn::legacy;
 use access::authz::bootstrap as roles;
 use api::{At, Error};
 use daemon::Shutdown;
+use daemon::failure_log::FailureLog;
 use egress::failure_latch::FailureLatch;
 use endpoints::flowcontrol::defaults;
 use jiff::Timestamp;
@@ -63,16 +64,14 @@ pub(crate) async fn run(registry: &Arc<Registry>, config: &Config, leases: &Serv
     retry("cluster is not set up yet", || boot.once(leases, progress)).await;
 }
 
-/// Repeats a startup step until it succeeds. Logs an error only if it differs from the previous one.
-pub(crate) async fn retry<E: ToString, F: Future<Output = Result<(), E>>>(message: &str, step: impl Fn() -> F) {
-    let mut logged = String::new();
+/// Repeats a startup step until it succeeds.
+pub(crate) async fn retry<E: ToString, F: Future<Output = Result<(), E>>>(message: &'static str, step: impl Fn() -> F) {
+    let failures = FailureLog::new(message, "if this lasts, check the store's quorum with `keelson status`");
     while let Err(error) = step().await.map_err(|error| error.to_string()) {
-        if error != logged {
-            tracing::warn!(%error, "{message}");
-            logged = error;
-        }
+        failures.failed(&error);
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+    failures.succeeded();
 }
 
 /// Renews this server's Lease and reconciles the `kubernetes` Service and its endpoints until shutdown.
