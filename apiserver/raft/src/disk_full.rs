@@ -61,11 +61,10 @@ pub(super) fn record_refusal(node: &RaftNode, committed: Option<LogId>) {
 }
 
 /// Ends the stall if this member has received the entry that it missed.
-fn is_still_stalled(node: &RaftNode) -> bool {
+fn clear_stall_if_caught_up(node: &RaftNode) {
     let last = node.log.last();
     node.stalled
         .send_if_modified(|missed| missed.take_if(|missed| Some(*missed) <= last).is_some());
-    node.stalled.borrow().is_some()
 }
 
 pub(super) fn stalled_error() -> StoreError {
@@ -99,8 +98,9 @@ async fn try_transfer_leadership(node: &RaftNode) {
 pub(super) async fn poll_disk_space(node: Arc<RaftNode>) {
     loop {
         tokio::time::sleep(DISK_SPACE_POLL_INTERVAL).await;
+        clear_stall_if_caught_up(&node);
         // Space for a segment is not enough for a stalled member, which may need a snapshot.
-        if is_still_stalled(&node) || !node.full.load(Ordering::Acquire) {
+        if node.stalled.borrow().is_some() || !node.full.load(Ordering::Acquire) {
             continue;
         }
         if node.log.reserve_segment().is_ok() {
