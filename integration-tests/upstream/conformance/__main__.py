@@ -20,20 +20,21 @@ from . import images, installed, kernel_images, registry, specs
 EXCLUSIONS = ROOT / tools.UPSTREAM_MODULE / "exclusions.toml"
 REPORTS = ROOT / "target" / "conformance"
 SUITE = TOOLS_DIR / "e2e/bin"
+IMAGE_ROOT = TOOLS_DIR / "e2e-root/root"
 KUBERNETES = TOOLS_DIR / "kubernetes/bin"
 
 
-def fill_registry(directory: Path, *, with_kernel_images: bool = False, is_emulated: bool = False) -> set[str]:
-    """Returns the registry hosts that the suite names."""
+def build_images(directory: Path, *, with_kernel_images: bool) -> dict[str, images.Image]:
     built = images.build(TOOLS_DIR, directory)
-    root = TOOLS_DIR / "e2e-root/root"
-    if with_kernel_images:
-        built |= kernel_images.build(root)
-    if is_emulated:
+    return built | kernel_images.build(IMAGE_ROOT) if with_kernel_images else built
+
+
+def fill_registry(built: dict[str, images.Image], part: specs.Part, uploaded: dict[str, str]) -> set[str]:
+    """Returns the registry hosts that the suite names. Layers in `uploaded` are not sent again."""
+    if part.cluster == "emulated":
         # The AppArmor specs have a comparison that fails in bash, and is a syntax error, so false, in busybox's shell.
-        built["e2e-test-images/busybox"] = images.Image([images.busybox_layer(root)], {"Cmd": ["sh"]})
+        built = built | {"e2e-test-images/busybox": images.Image([images.busybox_layer(IMAGE_ROOT)], {"Cmd": ["sh"]})}
     hosts = {"docker.io"}
-    uploaded: dict[str, str] = {}
     for name in subprocess.check_output([SUITE / "e2e.test", "--list-images"], text=True).split():
         host, _, path = name.partition("/")
         repository, _, tag = path.partition(":")
@@ -147,13 +148,13 @@ def run_part(name: str, part: specs.Part, arguments: argparse.Namespace, scratch
 def run(parts: dict[str, specs.Part], arguments: argparse.Namespace, scratch: Path) -> bool:
     summary, succeeded = [], True
     outcome = Outcome()
+    print("==> building the images", flush=True)
+    has_emulated_part = any(part.cluster == "emulated" for part in parts.values())
+    built = build_images(scratch, with_kernel_images=has_emulated_part or bool(arguments.focus))
+    uploaded: dict[str, str] = {}
     with registry.running(scratch):
         for name, part in parts.items():
-            print("==> building the images", flush=True)
-            is_emulated = part.cluster == "emulated"
-            hosts = fill_registry(
-                scratch, with_kernel_images=is_emulated or bool(arguments.focus), is_emulated=is_emulated
-            )
+            hosts = fill_registry(built, part, uploaded)
             started = time.monotonic()
             counts = run_part(name, part, arguments, scratch, hosts)
             for spec in counts.failed:
