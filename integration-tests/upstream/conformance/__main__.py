@@ -25,7 +25,7 @@ KUBERNETES = TOOLS_DIR / "kubernetes/bin"
 
 
 def build_images(directory: Path, *, with_kernel_images: bool) -> dict[str, images.Image]:
-    built = images.build(TOOLS_DIR, directory)
+    built = images.build(IMAGE_ROOT, TOOLS_DIR, directory)
     return built | kernel_images.build(IMAGE_ROOT) if with_kernel_images else built
 
 

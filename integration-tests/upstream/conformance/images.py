@@ -164,9 +164,9 @@ def agnhost_layer(root: Path, programs: Path, scratch: Path) -> bytes:
     return layer.copy("/localhost.key", key, 0o644).copy("/localhost.crt", certificate, 0o644).archive()
 
 
-def build(tools: Path, scratch: Path) -> dict[str, Image]:
+def build(root: Path, tools: Path, scratch: Path) -> dict[str, Image]:
     """The images by repository. The suite's tags all name the same image."""
-    root, programs = tools / "e2e-root/root", tools / "e2e/bin"
+    programs = tools / "e2e/bin"
     base = busybox_layer(root)
     agnhost = agnhost_layer(root, programs, scratch)
 
