@@ -309,7 +309,8 @@ fn flapping_link_stays_avoided_until_it_is_stable() {
             simulation.run(3 * SECOND);
             simulation.repair(0);
             simulation.run_up_to(5 * SECOND);
-            rounds_in_use += usize::from(simulation.avoided != [0]);
+            assert!(!simulation.avoided.contains(&1), "the healthy peer is avoided");
+            rounds_in_use += usize::from(simulation.avoided.is_empty());
         }
         assert!(rounds_in_use < 10, "{rounds_in_use}");
         assert!(simulation.transitions <= 9, "{}", simulation.transitions);
