@@ -408,6 +408,25 @@ pub struct LeaderElectionConfig {
     pub retry_period: Duration,
 }
 
+impl LeaderElectionConfig {
+    /// A Lease that expires before its holder stops allows two leaders. Earlier releases started with such
+    /// settings, so they are corrected instead of refused.
+    fn with_safe_lease_duration(mut self) -> Self {
+        let longest_lead = self.renew_deadline.saturating_add(self.retry_period);
+        // A Lease stores whole seconds.
+        let minimum = Duration::from_secs(longest_lead.as_secs().saturating_add(1));
+        if self.lease_duration < minimum {
+            tracing::warn!(
+                "using a leader election lease duration of {minimum:?} instead of {:?}; \
+                 for a shorter one, lower the renew deadline and the retry period",
+                self.lease_duration
+            );
+            self.lease_duration = minimum;
+        }
+        self
+    }
+}
+
 impl Config {
     /// Loads the file that the flags name and applies the flags over it.
     pub fn load(flags: Flags) -> Result<Config, ConfigError> {
@@ -451,6 +470,7 @@ impl Config {
                 renew_deadline: period(flags.leader_elect_renew_deadline, election.renew_deadline, 10),
                 retry_period: period(flags.leader_elect_retry_period, election.retry_period, 2),
             }
+            .with_safe_lease_duration()
         });
         let allocate = flags
             .allocate_node_cidrs
@@ -749,6 +769,21 @@ mod tests {
             "--client-ca-file=a",
         ];
         Flags::try_parse_from(required.iter().chain(more)).unwrap()
+    }
+
+    #[test]
+    fn lease_outlasts_a_leader_that_cannot_renew_it() {
+        for (flag, seconds) in [
+            ("--leader-elect-lease-duration=5s", 13),
+            ("--leader-elect-lease-duration=12500ms", 13),
+            ("--leader-elect-lease-duration=60s", 60),
+            ("--leader-elect-renew-deadline=30s", 33),
+            ("--leader-elect-retry-period=5500ms", 16),
+        ] {
+            let config = Config::merge(flags(&[flag]), ControllerManagerConfigFile::default()).unwrap();
+            let lease_duration = config.leader_election.unwrap().lease_duration;
+            assert_eq!(lease_duration, Duration::from_secs(seconds), "{flag}");
+        }
     }
 
     #[test]
