@@ -385,7 +385,7 @@ fn manual_scale_up_clears_scaled_to_zero() {
     let outcome = decide(&autoscaler, 3, vec![uniform_samples(3, 500)]);
     assert_eq!(outcome.condition("ScaledToZero"), "False NotScaledToZero");
     let conditions = outcome.report.status.conditions.unwrap();
-    assert!(conditions.iter().all(|it| it.observed_generation == Some(3)));
+    assert!(conditions.iter().all(|it| it.observed_generation.is_none()));
 }
 
 #[test]

@@ -42,7 +42,6 @@ pub(crate) struct HpaEvent {
 pub(crate) struct StatusBuilder {
     pub status: HorizontalPodAutoscalerStatus,
     pub events: Vec<HpaEvent>,
-    generation: Option<i64>,
     now: Timestamp,
 }
 
@@ -52,10 +51,6 @@ impl StatusBuilder {
         StatusBuilder {
             status: autoscaler.status.clone().unwrap_or_default(),
             events: Vec::new(),
-            generation: autoscaler
-                .metadata
-                .generation
-                .filter(|_| Feature::HPAGeneration.enabled()),
             now,
         }
     }
@@ -90,7 +85,8 @@ impl StatusBuilder {
             reason: Some(reason.to_owned()),
             message: Some(message.into()),
             last_transition_time: since.or(Some(Time(self.now))),
-            observed_generation: self.generation,
+            // As upstream, only the status itself has it.
+            observed_generation: None,
         };
         match position {
             Some(position) => conditions[position] = condition,

@@ -163,14 +163,6 @@ pub const ACCEPTED: &[Rule<ScenarioName>] = &[
             Element(Ours, "events[PersistentVolumeClaim WaitForPodScheduled]"),
         )],
     },
-    Rule {
-        reason: "every condition of an autoscaler has the observed generation",
-        when: |_, difference| difference.theirs.is_null(),
-        targets: &[(
-            "autoscaled",
-            Leaf("horizontalpodautoscalers[*].status.conditions[*].observedGeneration"),
-        )],
-    },
 ];
 
 /// Bugs of ours that are not fixed yet.
