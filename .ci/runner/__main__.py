@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from . import lint, nextest, parts, tools
+from .outcome import mark_tests_started
 from .parts import Part
 from .paths import ROOT
 from .report import Phase, Report, TestResult
@@ -89,6 +90,7 @@ class Run:
             tests = f"({tests}) - {skipped}"
             if count and not nextest.count(tests, part.ignored):
                 return
+        mark_tests_started()
         results = nextest.run(name, tests, part, env)
         self.report.results += results
         self.retry([result for result in results if not result.passed], part, env)

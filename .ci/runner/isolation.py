@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from . import tools
+from .outcome import mark_tests_started
 from .paths import ROOT
 
 INSIDE = "KEELSON_SUITE_ISOLATED"
@@ -38,6 +39,7 @@ def run(suite: Callable[[Path], bool], needed: Mapping[str, tools.Tool], package
     subprocess.run([ROOT / "deploy/install-packages", packages], check=True)
     for name, tool in needed.items():
         tools.install(name, tool)
+    mark_tests_started()
     environment = {**os.environ, INSIDE: "1", "PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin"}
     # After Ctrl-C, wait while the process inside deletes its cluster.
     signal.signal(signal.SIGINT, lambda *_: None)

@@ -23,3 +23,12 @@ class Outcome:
     def publish(self) -> None:
         if path := os.environ.get(FILE_VARIABLE):
             Path(path).write_text(json.dumps(asdict(self)))
+
+
+def mark_tests_started() -> None:
+    """From here on, a suite that dies has failed its first run."""
+    Outcome().publish()
+
+
+def read_outcome(path: Path) -> Outcome:
+    return Outcome(**json.loads(path.read_text())) if path.exists() else Outcome(failed_phases=["setup"])

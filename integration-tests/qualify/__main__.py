@@ -1,13 +1,12 @@
 """Runs the suites that remain, and records each one when it ends, so that an interrupted run resumes."""
 
 import argparse
-import json
 import os
 import subprocess
 import time
 
 from runner import isolation
-from runner.outcome import FILE_VARIABLE, Outcome
+from runner.outcome import FILE_VARIABLE, read_outcome
 from runner.paths import ROOT
 
 from . import results, suites
@@ -20,9 +19,12 @@ def git(*arguments: str) -> str:
     return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).strip()
 
 
-def require_clean(commit: str) -> None:
+def require_clean(commit: str, consequence: str) -> None:
     if git("status", "--porcelain") or git("rev-parse", "HEAD") != commit:
-        raise ValueError(f"the working tree differs from {commit[:8]}: commit your changes, and run this again")
+        raise ValueError(
+            f"the working tree differs from {commit[:8]}, so {consequence}: "
+            "commit or remove what `git status` lists, and run this again"
+        )
 
 
 def run_suite(name: str, arguments: list[str], commit: str) -> results.Attempt:
@@ -33,8 +35,7 @@ def run_suite(name: str, arguments: list[str], commit: str) -> results.Attempt:
     started = time.monotonic()
     with log.open("w") as output:
         status = subprocess.call(["make", *arguments], cwd=ROOT, env=environment, stdout=output, stderr=output)
-    outcome = Outcome(**json.loads(outcome_file.read_text())) if outcome_file.exists() else Outcome()
-    return results.Attempt(commit, status, time.monotonic() - started, outcome)
+    return results.Attempt(commit, status, time.monotonic() - started, read_outcome(outcome_file))
 
 
 def main() -> int:
@@ -51,14 +52,14 @@ def main() -> int:
     if pending and os.geteuid() != 0:
         raise ValueError("the suites need root")
     for position, name in enumerate(pending, 1):
-        require_clean(commit)
+        require_clean(commit, f"{name} cannot run")
         print(f"==> {name} ({position} of {len(pending)})", flush=True)
         with results.claim(RESULTS, name, recorded) as is_claimed:
             if not is_claimed:
                 print("    left to another `make qualify`", flush=True)
                 continue
             attempt = run_suite(name, commands[name], commit)
-            require_clean(commit)
+            require_clean(commit, f"the result of {name} ({results.verdict([attempt])}) is not recorded")
             print(f"    {results.verdict(results.record(RESULTS, name, attempt))}", flush=True)
     recorded = results.load(RESULTS)
     print(results.table(list(commands), recorded, commit))
@@ -66,7 +67,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    try:
-        isolation.exit_with(main)
-    except KeyboardInterrupt:
-        raise SystemExit("interrupted; run the same command to resume") from None
+    isolation.exit_with(main)

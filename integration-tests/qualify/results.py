@@ -32,11 +32,14 @@ Results = dict[str, list[Attempt]]
 
 
 def load(path: Path) -> Results:
-    stored = json.loads(path.read_text()) if path.exists() else {}
-    return {
-        suite: [Attempt(**{**attempt, "outcome": Outcome(**attempt["outcome"])}) for attempt in attempts]
-        for suite, attempts in stored.items()
-    }
+    try:
+        stored = json.loads(path.read_text()) if path.exists() else {}
+        return {
+            suite: [Attempt(**{**attempt, "outcome": Outcome(**attempt["outcome"])}) for attempt in attempts]
+            for suite, attempts in stored.items()
+        }
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise ValueError(f"{path} is damaged ({error}); delete it to start over") from error
 
 
 def save(results: Results, path: Path) -> None:

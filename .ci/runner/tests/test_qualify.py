@@ -1,11 +1,13 @@
+import os
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 from qualify import results, suites
 
 from runner import parts
-from runner.outcome import Outcome
+from runner.outcome import FILE_VARIABLE, Outcome, mark_tests_started, read_outcome
 
 OLD, NEW = "a" * 40, "b" * 40
 PASSED = results.Attempt(NEW, 0, 60, Outcome(["one", "two"]))
@@ -35,6 +37,23 @@ class QualifyTest(unittest.TestCase):
         not_installed = results.Attempt(NEW, 2, 1, Outcome(failed_phases=["install"]))
         self.assertEqual(results.with_attempt([not_installed], PASSED), [PASSED])
         self.assertEqual(results.with_attempt([FAILED, EMPTY], PASSED), [FAILED, EMPTY, PASSED])
+
+    def test_suite_without_a_report_counts_only_if_its_tests_started(self):
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory, "outcome.json")
+            not_built = results.Attempt(NEW, 2, 1, read_outcome(path))
+            with mock.patch.dict(os.environ, {FILE_VARIABLE: str(path)}):
+                mark_tests_started()
+            crashed = results.Attempt(NEW, 2, 1, read_outcome(path))
+        self.assertEqual(results.verdict(results.with_attempt([not_built], PASSED)), "passed")
+        self.assertEqual(results.verdict(results.with_attempt([crashed], PASSED)), "flaky")
+
+    def test_damaged_results_name_the_file(self):
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory, "results.json")
+            for text in ["", "[]", '{"test": [{}]}', '{"test": 1}']:
+                path.write_text(text)
+                self.assertRaisesRegex(ValueError, "results.json is damaged.*delete it", results.load, path)
 
     def test_failed_suites_run_again_after_the_others(self):
         self.assertEqual(results.remaining(["a", "b"], {"a": [FAILED]}, NEW), ["b", "a"])
