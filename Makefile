@@ -52,7 +52,7 @@ release:
 	@test -r "$(KEY)" || { echo 'KEY= must name the signing key; see docs/reference/releasing.md' >&2; exit 2; }
 	@git diff --quiet HEAD || { echo 'commit your changes first: a release names its commit' >&2; exit 2; }
 	deploy/install-packages release
-	deploy/packages/release "$(KEY)" "$(OUTPUT)"
+	deploy/packages/release --check-key "$(KEY)"
 	for machine in $(MACHINES); do deploy/packages/compile $(TARGET) $$machine || exit; done
 	deploy/packages/release "$(KEY)" "$(OUTPUT)" $(MACHINES:%=$(TARGET)/%-unknown-linux-gnu/dist)
 

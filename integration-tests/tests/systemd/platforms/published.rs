@@ -111,6 +111,24 @@ fn check_cluster([one, two]: &[Machine; 2], release: &str) {
 }
 
 #[test]
+#[ignore = "needs gpg; make test-full PART=platforms"]
+fn release_needs_programs_and_a_key_that_can_sign() {
+    let releases = Releases::new(&[]);
+    releases.shell(r#"PASSPHRASE_FILE=passphrase "$scripts/release" --check-key secret.asc"#);
+    for (passphrase_file, arguments, cause) in [
+        ("passphrase", "secret.asc output", "usage:"),
+        ("passphrase", "--check-key secret.asc output", "usage:"),
+        ("passphrase", "--check-key stranger.asc", "exactly one secret key"),
+        ("", "--check-key secret.asc", "set PASSPHRASE_FILE"),
+    ] {
+        releases.shell(&format!(
+            r#"if PASSPHRASE_FILE={passphrase_file} "$scripts/release" {arguments} 2> error; then exit 1; fi
+            grep -F '{cause}' error"#
+        ));
+    }
+}
+
+#[test]
 #[ignore = "packs a release; make test-full PART=platforms"]
 fn cluster_is_installed_from_the_apt_repository() {
     let releases = current_release();
