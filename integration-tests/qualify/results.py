@@ -53,7 +53,7 @@ def on_commit(results: Results, suite: str, commit: str) -> list[Attempt]:
 
 
 def with_attempt(earlier: list[Attempt], attempt: Attempt) -> list[Attempt]:
-    """An attempt whose build or download failed was no first run. One that died without a report was."""
+    """An attempt whose build or download failed was no first run. One that died during its tests was."""
     return [each for each in earlier if not each.failed_in_setup()] + [attempt]
 
 
