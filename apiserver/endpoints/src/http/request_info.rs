@@ -38,7 +38,9 @@ impl RequestInfo {
     /// Whether the response ends cleanly at shutdown. Clients resume watches and followed logs, but any other response
     /// would look complete.
     pub(crate) fn ends_at_shutdown(&self) -> bool {
-        self.attributes.verb == "watch" || self.query.flag("follow") == Some(true)
+        // Behind the proxy of a pod or a Service, the query belongs to the application.
+        let may_be_log = self.attributes.subresource == "log" || self.attributes.resource == "nodes";
+        self.attributes.verb == "watch" || (may_be_log && self.query.flag("follow") == Some(true))
     }
 
     fn parse_resource(&mut self, method: &Method, path: &str) {
@@ -122,6 +124,21 @@ mod tests {
 
     fn parse(method: &str, path: &str, query: &str) -> RequestInfo {
         RequestInfo::parse(&method.parse().unwrap(), path, query)
+    }
+
+    #[test]
+    fn only_watches_and_followed_logs_end_at_shutdown() {
+        for (path, query, expected) in [
+            ("pods", "watch=true", true),
+            ("namespaces/a/pods/b/log", "follow=true", true),
+            ("namespaces/a/pods/b/log", "", false),
+            ("nodes/n/proxy/containerLogs/a/b/c", "follow=true", true),
+            ("namespaces/a/pods/b/proxy/export", "follow=true", false),
+            ("namespaces/a/services/b/proxy/export", "follow=true", false),
+        ] {
+            let info = parse("GET", &format!("/api/v1/{path}"), query);
+            assert_eq!(info.ends_at_shutdown(), expected, "{path}?{query}");
+        }
     }
 
     #[test]
