@@ -186,7 +186,7 @@ impl InMemoryServer {
             proxied: outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, None).unwrap()),
             aggregator: Arc::new(Aggregator::new(aggregation, outgoing.clone()).unwrap()),
             nodes: kubelet_clients::KubeletClients::new(
-                Arc::new(|address| Ok(raft::endpoint(address)?.connect_lazy())),
+                |endpoint| Arc::new(move |address| Ok(endpoint(address)?.connect_lazy())),
                 outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, None).unwrap()),
             ),
             outgoing,

@@ -175,12 +175,18 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
     };
     let identity = ClientIdentity::from_files(&config.peer.certificate, &config.peer.key)?;
     let stock = outgoing.proxied(egress::tls::config(&kubelet_roots, Some(identity))?);
-    let kubelets: ChannelFactory = match outgoing.kubelet_tunnel(peer.config(&["h2"])?) {
-        Some(tunnel) => Arc::new(move |address| {
-            Ok(http::kubelet_clients::endpoint(address)?.connect_with_connector_lazy(tunnel.clone()))
-        }),
-        None => raft::tls_channels_to(http::kubelet_clients::endpoint, peer.config(&["h2"])?),
-    };
+    let kubelet_tls = peer.config(&["h2"])?;
+    let nodes = http::kubelet_clients::KubeletClients::new(
+        |endpoint| -> ChannelFactory {
+            match outgoing.kubelet_tunnel(kubelet_tls.clone()) {
+                Some(tunnel) => {
+                    Arc::new(move |address| Ok(endpoint(address)?.connect_with_connector_lazy(tunnel.clone())))
+                }
+                None => raft::tls_channels_to(endpoint, kubelet_tls.clone()),
+            }
+        },
+        stock,
+    );
     let mut checks = health::checks(raft.clone(), &progress, kms);
     // The servers' certificates expire together, and a load balancer must not remove them all.
     status.add_checks(&mut checks, HealthScope::Advisory, HealthScope::Advisory);
@@ -212,7 +218,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         proxied: outgoing.proxied(egress::tls::config(&TrustRoots::Unchecked, None)?),
         outgoing,
         aggregator,
-        nodes: http::kubelet_clients::KubeletClients::new(kubelets, stock),
+        nodes,
         explanations: endpoints::explanations::Explanations::new(peer.config(&["http/1.1"])?),
         usage: endpoints::usage::UsageCollector::default(),
         tokens,

@@ -6,32 +6,49 @@ use std::time::{Duration, Instant};
 
 use api::Error;
 use egress::EgressClient;
+use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
 use proto::node::node_client::NodeClient;
 use raft::ChannelFactory;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
 /// For one namespace on one node, so that no single namespace takes all of a kubelet's connections.
 const MAX_STREAMS: usize = 250;
 /// The output that this server receives ahead of a slow reader.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// Every stream connects anew, so this is how long a busy kubelet may stall. Keepalives allow an open connection as much.
+const STREAM_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unused connection is cached. Calls in progress survive eviction.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The settings of a connection to the kubelet at `host:port`.
-///
-/// # Errors
-///
-/// The address is invalid.
-pub fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
+pub type EndpointSettings = fn(&str) -> Result<Endpoint, tonic::transport::Error>;
+
+/// With a short connect timeout, because a request for metrics waits for every node.
+fn shared_endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
     Ok(raft::endpoint(address)?.initial_stream_window_size(STREAM_WINDOW_BYTES))
 }
 
-/// Counts towards [`MAX_STREAMS`] until it is dropped.
-pub(crate) type StreamPermit = Arc<()>;
+fn stream_endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(shared_endpoint(address)?.connect_timeout(STREAM_CONNECT_TIMEOUT))
+}
+
+/// Counts once towards [`MAX_STREAMS`] until its last clone is dropped. The inner reference count is the number of streams.
+pub(crate) type StreamPermit = Arc<Arc<()>>;
+
+/// The input of a call. While the kubelet does not read it, hyper keeps it and the connection even after the call is
+/// dropped, so it holds the permit too.
+pub(crate) fn counted_input<T>(input: mpsc::Receiver<T>, permit: StreamPermit) -> impl Stream<Item = T> {
+    ReceiverStream::new(input).inspect(move |_| {
+        let _counted = &permit;
+    })
+}
 
 pub struct KubeletClients {
-    connect: ChannelFactory,
+    connect_shared: ChannelFactory,
+    connect_stream: ChannelFactory,
     /// HTTPS client for upstream kubelets.
     upstream: EgressClient,
     /// By address, with the time of the last request.
@@ -41,9 +58,10 @@ pub struct KubeletClients {
 }
 
 impl KubeletClients {
-    pub fn new(connect: ChannelFactory, stock: EgressClient) -> Self {
+    pub fn new(channels: impl Fn(EndpointSettings) -> ChannelFactory, stock: EgressClient) -> Self {
         Self {
-            connect,
+            connect_shared: channels(shared_endpoint),
+            connect_stream: channels(stream_endpoint),
             upstream: stock,
             channels: Mutex::default(),
             streams: Mutex::default(),
@@ -66,7 +84,7 @@ impl KubeletClients {
         namespace: &str,
     ) -> Result<(NodeClient<Channel>, StreamPermit), Error> {
         let permit = self.stream_permit(address, namespace)?;
-        let channel = (self.connect)(address).map_err(Error::internal)?;
+        let channel = (self.connect_stream)(address).map_err(Error::internal)?;
         Ok((NodeClient::new(channel), permit))
     }
 
@@ -75,9 +93,9 @@ impl KubeletClients {
         let mut streams = self.streams.lock();
         let Some(permit) = streams.get(&key).and_then(Weak::upgrade) else {
             streams.retain(|_, permits| permits.strong_count() > 0);
-            let permit = StreamPermit::default();
+            let permit = Arc::new(());
             streams.insert(key, Arc::downgrade(&permit));
-            return Ok(permit);
+            return Ok(Arc::new(permit));
         };
         if Arc::strong_count(&permit) > MAX_STREAMS {
             let message = format!(
@@ -85,7 +103,7 @@ impl KubeletClients {
             );
             return Err(Error::too_many_requests(message, 1));
         }
-        Ok(permit)
+        Ok(Arc::new(permit))
     }
 
     /// A client on the shared connection to `host:port`, for calls whose response is read at once.
@@ -103,7 +121,7 @@ impl KubeletClients {
             *used = now;
             return Ok(NodeClient::new(channel.clone()));
         }
-        let channel = (self.connect)(address).map_err(Error::internal)?;
+        let channel = (self.connect_shared)(address).map_err(Error::internal)?;
         // Evict idle connections whenever a new one is added.
         channels.retain(|_, (_, used)| now.duration_since(*used) < IDLE_TIMEOUT);
         channels.insert(address.to_owned(), (channel.clone(), now));
@@ -113,13 +131,21 @@ impl KubeletClients {
 
 #[cfg(test)]
 mod tests {
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use proto::node::ExecInput;
+    use proto::node::exec_input::Input;
+
     use super::*;
 
     fn clients() -> KubeletClients {
+        clients_with(|endpoint| endpoint.connect_lazy())
+    }
+
+    fn clients_with(connect: impl Fn(Endpoint) -> Channel + Copy + Send + Sync + 'static) -> KubeletClients {
         let store = Arc::new(store::MemoryStore::new(|value, _| value.to_vec()));
         let tls = egress::tls::config(&egress::tls::TrustRoots::Unchecked, None).unwrap();
         KubeletClients::new(
-            Arc::new(|address| Ok(endpoint(address)?.connect_lazy())),
+            |endpoint| Arc::new(move |address| endpoint(address).map(connect)),
             egress::Egress::new(store).direct(tls),
         )
     }
@@ -155,5 +181,58 @@ mod tests {
         streams.clear();
         let _last = open("c:1", "one").unwrap();
         assert_eq!(nodes.streams.lock().len(), 1);
+    }
+
+    /// Accepts one connection, and neither reads the input of its calls nor ends them.
+    async fn serve_without_reading(listener: tokio::net::TcpListener) {
+        let (socket, _) = listener.accept().await.unwrap();
+        let requests = Mutex::new(Vec::new());
+        let service = hyper::service::service_fn(|request| {
+            requests.lock().push(request);
+            let body = crate::http::body::stream(futures_util::stream::pending());
+            std::future::ready(http::Response::builder().body(body))
+        });
+        let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
+            .serve_connection(TokioIo::new(socket), service)
+            .await;
+    }
+
+    #[tokio::test]
+    async fn abandoned_call_counts_until_its_connection_closes() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let kubelet = tokio::spawn(serve_without_reading(listener));
+        let (mut client, permit) = clients().stream_client(&address, "one").unwrap();
+        let counted = Arc::downgrade(&permit);
+        let (sender, input) = mpsc::channel(4);
+        let message = ExecInput {
+            input: Some(Input::Stdin(vec![0; 1 << 20].into())),
+        };
+        while sender.try_send(message.clone()).is_ok() {}
+        let response = client.exec(counted_input(input, permit)).await.unwrap();
+        drop((sender, response, client));
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        assert!(!kubelet.is_finished(), "the connection is still open");
+        assert_eq!(counted.strong_count(), 1);
+
+        kubelet.abort();
+        while counted.strong_count() > 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn stream_waits_for_a_kubelet_that_is_slow_to_connect() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(serve_without_reading(listener));
+        let connector = tower::service_fn(move |_: http::Uri| async move {
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            tokio::net::TcpStream::connect(address).await.map(TokioIo::new)
+        });
+        let nodes = clients_with(move |endpoint| endpoint.connect_with_connector_lazy(connector));
+        let (mut client, _permit) = nodes.stream_client("a:1", "one").unwrap();
+        let response = client.exec(futures_util::stream::empty()).await;
+        assert!(response.is_ok(), "{response:?}");
     }
 }

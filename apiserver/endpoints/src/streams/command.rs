@@ -11,13 +11,13 @@ use proto::node::{ContainerRef, ExecInput, ExecOpen, ExecOutput, TerminalSize};
 use registry::AuthorizedRequest;
 use streaming::remote::{self, CommandInput, CommandOutput, ServerCommand, StreamOptions};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use types::meta;
 
 use super::{accept, switch_protocols};
 use crate::http::ServerState;
 use crate::http::body::{Request, Response};
+use crate::http::kubelet_clients::counted_input;
 use crate::http::logs::{container, kubelet, node, node_error, pod};
 use crate::http::query::Query;
 use crate::http::request_info::RequestInfo;
@@ -69,7 +69,7 @@ pub(crate) async fn handle(
     let _ = to_node.try_send(ExecInput {
         input: Some(ToNode::Open(open)),
     });
-    let inputs = ReceiverStream::new(inputs);
+    let inputs = counted_input(inputs, permit.clone());
     let called = if exec {
         client.exec(inputs).await
     } else {

@@ -10,7 +10,6 @@ use proto::node::{PortForwardInput, PortForwardOpen, PortForwardOutput};
 use registry::AuthorizedRequest;
 use streaming::port_forward::{self, ForwardedConnection, ForwardedOutput};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
 use types::meta;
@@ -18,6 +17,7 @@ use types::meta;
 use super::{accept, switch_protocols};
 use crate::http::ServerState;
 use crate::http::body::{Request, Response};
+use crate::http::kubelet_clients::{StreamPermit, counted_input};
 use crate::http::logs::{kubelet, pod};
 use crate::http::request_info::RequestInfo;
 
@@ -64,7 +64,6 @@ pub(crate) async fn handle(
         &accepted,
         upgrade,
         move |connection| async move {
-            let _permit = permit;
             let mut connections = match port_forward::serve(connection, transport, protocol, &ports).await {
                 Ok(connections) => connections,
                 Err(error) => return tracing::debug!(%error, "port forwarding not served"),
@@ -72,7 +71,7 @@ pub(crate) async fn handle(
             // Connections end with the session: their channels close.
             let running = TaskTracker::new();
             while let Some(connection) = connections.recv().await {
-                running.spawn(forward(connection, client.clone(), target.clone()));
+                running.spawn(forward(connection, client.clone(), target.clone(), permit.clone()));
             }
             running.close();
             running.wait().await;
@@ -97,7 +96,12 @@ fn ports<'a>(values: impl Iterator<Item = &'a str>) -> Result<Vec<u16>, Error> {
 }
 
 /// Forwards one connection, reporting errors on its error stream.
-async fn forward(mut connection: ForwardedConnection, mut client: NodeClient<Channel>, target: PortForwardOpen) {
+async fn forward(
+    mut connection: ForwardedConnection,
+    mut client: NodeClient<Channel>,
+    target: PortForwardOpen,
+    permit: StreamPermit,
+) {
     let open = PortForwardOpen {
         port: connection.port.into(),
         ..target
@@ -107,7 +111,7 @@ async fn forward(mut connection: ForwardedConnection, mut client: NodeClient<Cha
     let _ = to_node.try_send(PortForwardInput {
         input: Some(ToNode::Open(open)),
     });
-    let mut from_node = match client.port_forward(ReceiverStream::new(inputs)).await {
+    let mut from_node = match client.port_forward(counted_input(inputs, permit)).await {
         Ok(called) => called.into_inner(),
         Err(status) => {
             let _ = connection
