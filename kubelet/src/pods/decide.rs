@@ -165,6 +165,18 @@ pub(crate) fn all_containers_done(pod: &Pod, observed: &ObservedPod) -> bool {
             .any(|container| should_run(spec, observed, container))
 }
 
+/// Whether the pod is known to have been done before `deadline`, even if the kubelet sees that only later.
+pub(crate) fn was_done_before(pod: &Pod, observed: &ObservedPod, deadline: Timestamp) -> bool {
+    let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    all_containers_done(pod, observed)
+        && containers.all(|container| {
+            observed
+                .container(&container.name)
+                .and_then(|seen| timestamp_from_nanos(seen.finished_at))
+                .is_some_and(|finished| finished < deadline)
+        })
+}
+
 /// Whether a regular container is running or should be.
 fn should_run(spec: &PodSpec, observed: &ObservedPod, container: &Container) -> bool {
     let Some(seen) = observed.container(&container.name).filter(|seen| !seen.superseded) else {

@@ -101,6 +101,27 @@ fn starts(plan: &PodActions) -> Vec<(&str, u32)> {
 }
 
 #[test]
+fn only_a_pod_that_finished_in_time_meets_its_deadline() {
+    use ObservedContainerState::{Exited, Running, Unknown};
+    for (policy, state, exit_code, deadline, expected) in [
+        ("Never", Exited, 0, NOW + 1, true),
+        ("Never", Exited, 1, NOW + 1, true),
+        ("Never", Exited, 0, NOW - 1, false),
+        ("Never", Running, 0, NOW + 1, false),
+        ("Never", Unknown, 0, NOW + 1, false),
+        ("OnFailure", Exited, 1, NOW + 1, false),
+    ] {
+        let observed = with_sandbox(vec![seen("a", Exited, 0), seen("b", state, exit_code)]);
+        let deadline = Timestamp::from_second(deadline).unwrap();
+        assert_eq!(
+            was_done_before(&pod(policy, vec![], &["a", "b"]), &observed, deadline),
+            expected,
+            "{policy} {state:?} {exit_code} {deadline}"
+        );
+    }
+}
+
+#[test]
 fn a_new_pod_gets_a_sandbox_then_all_its_containers() {
     let pod = pod("Always", vec![], &["a", "b"]);
     let first = plan(&pod, &ObservedPod::default());

@@ -331,7 +331,9 @@ impl PodWorker {
             return SyncOutcome::Again;
         }
         let deadline = self.deadline();
-        if deadline.is_some_and(|deadline| deadline <= now) {
+        if deadline
+            .is_some_and(|deadline| deadline <= now && !decide::was_done_before(&self.pod, &self.observed, deadline))
+        {
             let message = "Pod was active on the node longer than the specified deadline";
             self.deps
                 .cluster

@@ -1,7 +1,9 @@
 //! Behaviour while a pod terminates or its referenced objects are deleted.
 
+use std::time::{Duration, Instant};
+
 use super::volumes::is_terminal;
-use super::{kubelet, phase, pod, ready};
+use super::{kubelet, phase, pod, ready, restart_kubelet};
 use api::Object as _;
 use api::core::v1::{ConfigMap, Pod, Secret};
 use serde_json::json;
@@ -164,6 +166,26 @@ async fn finished_pod_frees_its_resources_before_its_cleanup_is_done() -> anyhow
     std::fs::remove_dir(obstacle)?;
     node.delete("uid-first", 1).await?;
     node.delete("uid-second", 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pod_that_finished_in_time_succeeds_after_its_deadline() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    let started = Instant::now();
+    let spec = json!({"restartPolicy": "Never", "containers": [{"name": "c", "command": ["sh", "-c", "true"]}]});
+    node.apply(pod("job", spec)?);
+    let mut job = node.until("uid-job", "exit", is_terminal).await?;
+    node.stop();
+    // The kubelet is down from before it reports the phase until after the deadline.
+    let deadline = started.elapsed().as_secs() + 2;
+    job.status.get_or_insert_default().phase = Some("Running".into());
+    job.spec.get_or_insert_default().active_deadline_seconds = Some(deadline.try_into()?);
+    tokio::time::sleep(Duration::from_secs(deadline)).await;
+    let node = restart_kubelet(&node).await?;
+    node.apply(job);
+    let job = node.until("uid-job", "final phase", is_terminal).await?;
+    assert_eq!(phase(&job), "Succeeded", "{:?}", job.status);
+    node.delete("uid-job", 1).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
