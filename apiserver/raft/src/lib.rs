@@ -72,8 +72,8 @@ use self::types::Raft;
 
 pub use self::metrics::RaftMetrics;
 pub use self::network::{
-    ChannelFactory, PeerTransport, PeerTransportError, PeerTransportFactory, channel_transports, endpoint,
-    tls_channels, tls_channels_to,
+    ChannelFactory, EndpointSettings, PeerTransport, PeerTransportError, PeerTransportFactory, channel_transports,
+    endpoint, tls_channels, tls_channels_to,
 };
 pub use self::service::RaftPeerService;
 pub use self::start_error::StoreStartError;

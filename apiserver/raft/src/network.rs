@@ -77,11 +77,11 @@ pub fn tls_channels(tls: Arc<rustls::ClientConfig>) -> ChannelFactory {
     tls_channels_to(endpoint, tls)
 }
 
+/// The settings of a connection to `host:port`.
+pub type EndpointSettings = fn(&str) -> Result<Endpoint, tonic::transport::Error>;
+
 /// Like [`tls_channels`], with other settings than those of [`endpoint`].
-pub fn tls_channels_to(
-    endpoint: fn(&str) -> Result<Endpoint, tonic::transport::Error>,
-    tls: Arc<rustls::ClientConfig>,
-) -> ChannelFactory {
+pub fn tls_channels_to(endpoint: EndpointSettings, tls: Arc<rustls::ClientConfig>) -> ChannelFactory {
     Arc::new(move |address| {
         let tls = tls.clone();
         let connect = move |uri: Uri| {

@@ -9,8 +9,8 @@ use egress::EgressClient;
 use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
 use proto::node::node_client::NodeClient;
-use raft::ChannelFactory;
-use tokio::sync::mpsc;
+use raft::{ChannelFactory, EndpointSettings};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
@@ -23,9 +23,6 @@ const STREAM_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unused connection is cached. Calls in progress survive eviction.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The settings of a connection to the kubelet at `host:port`.
-pub type EndpointSettings = fn(&str) -> Result<Endpoint, tonic::transport::Error>;
-
 /// With a short connect timeout, because a request for metrics waits for every node.
 fn shared_endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
     Ok(raft::endpoint(address)?.initial_stream_window_size(STREAM_WINDOW_BYTES))
@@ -35,8 +32,8 @@ fn stream_endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
     Ok(shared_endpoint(address)?.connect_timeout(STREAM_CONNECT_TIMEOUT))
 }
 
-/// Counts once towards [`MAX_STREAMS`] until its last clone is dropped. The inner reference count is the number of streams.
-pub(crate) type StreamPermit = Arc<Arc<()>>;
+/// Counts once towards [`MAX_STREAMS`] until its last clone is dropped.
+pub(crate) type StreamPermit = Arc<OwnedSemaphorePermit>;
 
 /// The input of a call. While the kubelet does not read it, hyper keeps it and the connection even after the call is
 /// dropped, so it holds the permit too.
@@ -53,8 +50,8 @@ pub struct KubeletClients {
     upstream: EgressClient,
     /// By address, with the time of the last request.
     channels: Mutex<HashMap<String, (Channel, Instant)>>,
-    /// The permits in use, by address and namespace.
-    streams: Mutex<HashMap<(String, String), Weak<()>>>,
+    /// By address and namespace. Each semaphore lives as long as its permits.
+    streams: Mutex<HashMap<(String, String), Weak<Semaphore>>>,
 }
 
 impl KubeletClients {
@@ -91,18 +88,18 @@ impl KubeletClients {
     fn stream_permit(&self, address: &str, namespace: &str) -> Result<StreamPermit, Error> {
         let key = (address.to_owned(), namespace.to_owned());
         let mut streams = self.streams.lock();
-        let Some(permit) = streams.get(&key).and_then(Weak::upgrade) else {
-            streams.retain(|_, permits| permits.strong_count() > 0);
-            let permit = Arc::new(());
-            streams.insert(key, Arc::downgrade(&permit));
-            return Ok(Arc::new(permit));
-        };
-        if Arc::strong_count(&permit) > MAX_STREAMS {
+        let semaphore = streams.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            streams.retain(|_, semaphore| semaphore.strong_count() > 0);
+            let semaphore = Arc::new(Semaphore::new(MAX_STREAMS));
+            streams.insert(key, Arc::downgrade(&semaphore));
+            semaphore
+        });
+        let Ok(permit) = semaphore.try_acquire_owned() else {
             let message = format!(
                 "namespace {namespace} already has {MAX_STREAMS} log, exec, attach and port forwarding streams to this pod's node; close some"
             );
             return Err(Error::too_many_requests(message, 1));
-        }
+        };
         Ok(Arc::new(permit))
     }
 
@@ -203,7 +200,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let kubelet = tokio::spawn(serve_without_reading(listener));
         let (mut client, permit) = clients().stream_client(&address, "one").unwrap();
-        let counted = Arc::downgrade(&permit);
+        let semaphore = permit.semaphore().clone();
         let (sender, input) = mpsc::channel(4);
         let message = ExecInput {
             input: Some(Input::Stdin(vec![0; 1 << 20].into())),
@@ -213,12 +210,12 @@ mod tests {
         drop((sender, response, client));
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert!(!kubelet.is_finished(), "the connection is still open");
-        assert_eq!(counted.strong_count(), 1);
+        assert_eq!(semaphore.available_permits(), MAX_STREAMS - 1);
 
         kubelet.abort();
-        while counted.strong_count() > 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let all_permits = semaphore.acquire_many(MAX_STREAMS.try_into().unwrap());
+        let released = tokio::time::timeout(Duration::from_secs(60), all_permits).await;
+        assert!(released.is_ok(), "the permit outlives its connection");
     }
 
     #[tokio::test]
