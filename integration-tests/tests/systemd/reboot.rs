@@ -21,6 +21,10 @@ kubectl cordon cp-3"#;
 /// One attempt per request.
 const REQUEST: &str =
     r#"timeout 20 bash -c 'exec 3<>/dev/tcp/10.0.0.200/80 && printf "GET / HTTP/1.0\r\n\r\n" >&3 && grep Hello <&3'"#;
+/// After the next boot, the kubelet needs [`START_KUBELET`].
+const DELAY_KUBELET: &str = r"mkdir -p /etc/systemd/system/kubelet.service.d
+printf '[Unit]\nConditionPathExists=/run/start-kubelet\n' >/etc/systemd/system/kubelet.service.d/delay.conf";
+const START_KUBELET: &str = "touch /run/start-kubelet; systemctl start kubelet";
 
 /// Boots each host again that shuts down, until `is_done`. Returns their indexes in order.
 fn serve_reboots(switch: &Machine, hosts: &mut [Machine], is_done: impl Fn(&[usize]) -> bool) -> Vec<usize> {
@@ -82,15 +86,30 @@ fn five_hosts_reboot_without_a_failed_request() {
         &format!("{} --timeout 1s", commands[1]),
         "again to resume",
     );
+    run(&hosts[3], DELAY_KUBELET);
+
+    eprintln!("--- it resumes after an SSH failure that is not a reboot");
+    run(&hosts[3], "systemctl stop ssh");
     run(
         &workstation,
-        &format!("{} >killed 2>&1 </dev/null & echo $! >pid", commands[1]),
+        &format!("{} --timeout 4m >killed 2>&1 </dev/null & echo $! >pid", commands[1]),
     );
+    wait_for(&workstation, "cat killed", "worker-1: waiting for its reboot");
+    run(&hosts[3], "systemctl start ssh");
     while !hosts[3].has_shut_down() {
         run(&workstation, "kill -0 $(cat pid) || ! cat killed");
         std::thread::sleep(Duration::from_millis(200));
     }
     run(&workstation, "kill -9 $(cat pid)");
+    assert_fails(
+        &workstation,
+        &format!("{} --timeout 1s", commands[1]),
+        "worker-1 has not come back",
+    );
+
+    eprintln!("--- a host that is up before its kubelet is not rebooted twice");
+    serve_reboots(&workstation, &mut hosts, |rebooted| rebooted == [3]);
+    wait_for(&workstation, &commands[0], "worker-1: drain");
     std::thread::scope(|scope| {
         let command = scope.spawn(|| {
             run(
@@ -98,10 +117,11 @@ fn five_hosts_reboot_without_a_failed_request() {
                 &format!("{} --timeout 4m 2>&1 | tee resumed", commands[1]),
             )
         });
-        wait_for(&workstation, "cat resumed", "worker-1: waiting for its reboot");
+        wait_for(&workstation, "cat resumed", "its kubelet has not reported");
+        run(&hosts[3], START_KUBELET);
         assert_eq!(
             serve_reboots(&workstation, &mut hosts, |_| command.is_finished()),
-            [3, 4, 1, 2]
+            [4, 1, 2]
         );
     });
 

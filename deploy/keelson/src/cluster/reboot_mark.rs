@@ -76,6 +76,10 @@ impl RebootMark {
         }
     }
 
+    pub fn is_same_boot(&self, boot_id: &str) -> bool {
+        self.boot_id == boot_id
+    }
+
     pub fn has_rebooted(&self, node: &Value) -> bool {
         node["status"]["nodeInfo"]["bootID"] != self.boot_id
     }

@@ -182,7 +182,7 @@ impl Reboot<'_> {
 
     /// An interrupted run may have left its node in the middle of the reboot.
     async fn wait_if_rebooting(&self, host: &Remote, mark: &RebootMark) -> Result<()> {
-        let Err(error) = host.probe(false) else {
+        let Err(error) = self.check_not_rebooting(host, mark).await else {
             return Ok(());
         };
         let name = &host.name;
@@ -190,15 +190,27 @@ impl Reboot<'_> {
         self.progress
             .step(format_args!("{name}: waiting for its reboot to end"));
         retry(self.arguments.timeout, async || {
-            // Until the Node shows the new boot, the host would be rebooted again.
-            let node = self.api.get(&format!("/api/v1/nodes/{name}")).await?;
-            ensure!(
-                mark.has_rebooted(&node),
-                "{name} has not come back; add --skip, or run `keelson node reboot --cancel`"
-            );
-            host.probe(false).map(drop)
+            self.check_not_rebooting(host, mark).await
         })
         .await
+        .map_err(|error| {
+            anyhow!("{error:#}\n{name} has not come back; add --skip {name}, or run `keelson node reboot --cancel`")
+        })
+    }
+
+    /// Succeeds before the reboot, and once the Node shows the new boot. In between, the host would be rebooted again.
+    async fn check_not_rebooting(&self, host: &Remote, mark: &RebootMark) -> Result<()> {
+        let boot_id = host.output("cat /proc/sys/kernel/random/boot_id", "")?;
+        if mark.is_same_boot(boot_id.trim()) {
+            return Ok(());
+        }
+        let name = &host.name;
+        let node = self.api.get(&format!("/api/v1/nodes/{name}")).await?;
+        ensure!(
+            mark.has_rebooted(&node),
+            "{name}: the host is up, but its kubelet has not reported since the boot"
+        );
+        Ok(())
     }
 
     async fn check_quorum(&self, host: &Remote) -> Result<()> {
