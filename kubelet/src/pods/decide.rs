@@ -167,14 +167,20 @@ pub(crate) fn all_containers_done(pod: &Pod, observed: &ObservedPod) -> bool {
 
 /// Whether the pod is known to have been done before `deadline`, even if the kubelet sees that only later.
 pub(crate) fn was_done_before(pod: &Pod, observed: &ObservedPod, deadline: Timestamp) -> bool {
-    let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    all_containers_done(pod, observed)
-        && containers.all(|container| {
-            observed
-                .container(&container.name)
-                .and_then(|seen| timestamp_from_nanos(seen.finished_at))
-                .is_some_and(|finished| finished < deadline)
-        })
+    let Some(spec) = pod.spec.as_ref() else { return false };
+    let finished_in_time = |container: &Container| {
+        observed
+            .container(&container.name)
+            .and_then(|seen| timestamp_from_nanos(seen.finished_at))
+            .is_some_and(|finished| finished < deadline)
+    };
+    let init_failed = spec.init_containers.iter().flatten().any(|container| {
+        let has_failed = observed
+            .container(&container.name)
+            .is_some_and(|seen| seen.exit_code != 0);
+        has_failed && !is_sidecar(container) && !should_run(spec, observed, container) && finished_in_time(container)
+    });
+    init_failed || (all_containers_done(pod, observed) && spec.containers.iter().all(finished_in_time))
 }
 
 /// Whether a regular container is running or should be.

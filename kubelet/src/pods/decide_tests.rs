@@ -122,6 +122,23 @@ fn only_a_pod_that_finished_in_time_meets_its_deadline() {
 }
 
 #[test]
+fn final_failure_of_an_init_container_ends_the_pod_before_its_deadline() {
+    for (policy, init, exit_code, deadline, expected) in [
+        ("Never", container("init"), 1, NOW + 1, true),
+        ("Never", container("init"), 1, NOW - 1, false),
+        ("Never", container("init"), 0, NOW + 1, false),
+        ("Never", sidecar("sidecar"), 1, NOW + 1, false),
+        ("OnFailure", container("init"), 1, NOW + 1, false),
+    ] {
+        let case = format!("{policy} {} {exit_code} {deadline}", init.name);
+        let observed = with_sandbox(vec![seen(&init.name, ObservedContainerState::Exited, exit_code)]);
+        let deadline = Timestamp::from_second(deadline).unwrap();
+        let pod = pod(policy, vec![init], &["a"]);
+        assert_eq!(was_done_before(&pod, &observed, deadline), expected, "{case}");
+    }
+}
+
+#[test]
 fn a_new_pod_gets_a_sandbox_then_all_its_containers() {
     let pod = pod("Always", vec![], &["a", "b"]);
     let first = plan(&pod, &ObservedPod::default());
