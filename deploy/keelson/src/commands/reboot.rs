@@ -116,7 +116,7 @@ impl Reboot<'_> {
         for node in &self.objects {
             if let Some((mark, name)) = RebootMark::of(node).zip(node["metadata"]["name"].as_str()) {
                 mark.clear(&self.api, name).await?;
-                output::line(format_args!("{name}: canceled"));
+                output::line(format_args!("{name}: canceled; a reboot that has begun continues"));
             }
         }
         RebootRun::delete(&self.api).await
@@ -151,8 +151,12 @@ impl Reboot<'_> {
             && let Some(node) = nodes.iter().find(|node| node.name == current.node)
             && !arguments.dry_run
         {
-            let host = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
-            self.wait_if_rebooting(&host, &current.mark).await?;
+            self.wait_if_rebooting(&node.name, async || {
+                // Which of the host's addresses works shows only once it is up.
+                let host = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
+                self.check_not_rebooting(&host, &current.mark).await
+            })
+            .await?;
         }
         let hosts = in_parallel(&nodes, |node| {
             let remote = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
@@ -181,19 +185,14 @@ impl Reboot<'_> {
     }
 
     /// An interrupted run may have left its node in the middle of the reboot.
-    async fn wait_if_rebooting(&self, host: &Remote, mark: &RebootMark) -> Result<()> {
-        let Err(error) = self.check_not_rebooting(host, mark).await else {
+    async fn wait_if_rebooting(&self, name: &str, check: impl AsyncFn() -> Result<()>) -> Result<()> {
+        let Err(error) = check().await else {
             return Ok(());
         };
-        let name = &host.name;
         self.progress.step(format_args!("{error:#}"));
         self.progress
             .step(format_args!("{name}: waiting for its reboot to end"));
-        retry(self.arguments.timeout, async || {
-            self.check_not_rebooting(host, mark).await
-        })
-        .await
-        .map_err(|error| {
+        retry(self.arguments.timeout, check).await.map_err(|error| {
             anyhow!("{error:#}\n{name} has not come back; add --skip {name}, or run `keelson node reboot --cancel`")
         })
     }
@@ -262,7 +261,12 @@ impl Reboot<'_> {
             lease.check()?;
             let name = &host.name;
             let current = match run.current.take().filter(|current| current.node == *name) {
-                Some(resumed) => resumed,
+                Some(resumed) => {
+                    // A reboot that was already scheduled may have begun during the confirmation.
+                    self.wait_if_rebooting(name, async || self.check_not_rebooting(host, &resumed.mark).await)
+                        .await?;
+                    resumed
+                }
                 None => CurrentReboot {
                     node: name.clone(),
                     mark: RebootMark::new(&api.get(&format!("/api/v1/nodes/{name}")).await?),
