@@ -115,10 +115,21 @@ fn check_cluster([one, two]: &[Machine; 2], release: &str) {
 fn release_needs_programs_and_a_key_that_can_sign() {
     let releases = Releases::new(&[]);
     releases.shell(r#"PASSPHRASE_FILE=passphrase "$scripts/release" --check-key secret.asc"#);
+    releases.shell(
+        "export GNUPGHOME=$PWD/expired; mkdir -m 700 expired
+        gpg --batch --passphrase '' --faked-system-time 20200101T000000 --quick-generate-key old ed25519 sign 1d
+        gpg --armor --export-secret-keys > expired.asc; gpgconf --kill gpg-agent",
+    );
     for (passphrase_file, arguments, cause) in [
         ("passphrase", "secret.asc output", "usage:"),
         ("passphrase", "--check-key secret.asc output", "usage:"),
         ("passphrase", "--check-key stranger.asc", "exactly one secret key"),
+        (
+            "passphrase",
+            "secret.asc output nowhere",
+            "nowhere/keelson does not exist",
+        ),
+        ("", "--check-key expired.asc", "is expired"),
         ("", "--check-key secret.asc", "set PASSPHRASE_FILE"),
     ] {
         releases.shell(&format!(
