@@ -32,6 +32,7 @@ mod node_addresses;
 mod node_certificate;
 mod node_restriction;
 mod node_token;
+mod own_objects;
 mod owner_references;
 mod plugins;
 mod pod_node_selector;

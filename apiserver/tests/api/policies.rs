@@ -535,3 +535,47 @@ async fn policies_are_reinvoked_and_errors_are_reported() {
     }
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policies_and_webhooks_do_not_block_keelsons_own_records() {
+    const WEBHOOKS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
+    let (server, admin) = TestApiServer::start().await;
+    let rules = json!([{"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": ["*"]}]);
+    let named = |name: &str| json!({"metadata": {"name": name}});
+    let assert_only_own_writes_pass = async |own_name: &str| {
+        create(&admin, SECRETS, named(own_name)).await;
+        let (code, response) = admin.create(SECRETS, named("other")).await;
+        assert!(!code.is_success(), "{response}");
+        for (query, passes) in [("?fieldManager=keelson", true), ("", false)] {
+            let path = format!("/api/v1/namespaces/kube-system{query}");
+            let patch = json!({"metadata": {"annotations": {"keelson.dev/test": format!("{own_name}{query}")}}});
+            let (code, response) = admin
+                .call(Method::PATCH, &path, "application/merge-patch+json", patch)
+                .await;
+            assert_eq!(code.is_success(), passes, "{response}");
+        }
+    };
+
+    let spec = json!({"matchConstraints": {"resourceRules": rules}, "validations": [{"expression": "false"}]});
+    create(&admin, POLICIES, policy("deny", spec)).await;
+    create(&admin, BINDINGS, binding("deny", "deny", json!({}))).await;
+    assert_only_own_writes_pass("keelson-config").await;
+    let (code, _) = admin
+        .call(Method::DELETE, &format!("{BINDINGS}/deny"), "", Value::Null)
+        .await;
+    assert_eq!(code, StatusCode::OK);
+
+    let webhook = json!({
+        "name": "down.example.com", "rules": rules, "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        "clientConfig": {"service": {"namespace": "default", "name": "missing"}},
+    });
+    create(
+        &admin,
+        WEBHOOKS,
+        json!({"metadata": {"name": "down"}, "webhooks": [webhook]}),
+    )
+    .await;
+    assert_only_own_writes_pass("bootstrap-token-abcdef").await;
+    server.stop().await;
+}

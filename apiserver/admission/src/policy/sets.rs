@@ -56,7 +56,7 @@ impl<P: Send + Sync + 'static> PolicySets<P> {
         request: &AdmissionRequest<'_>,
     ) -> Result<Vec<Arc<PolicySet<P>>>, Error> {
         let mut sets = Vec::from_iter(Some(self.manifests.current()).filter(|set| !set.bindings.is_empty()));
-        if is_about_policies(request) {
+        if is_about_policies(request) || crate::own_objects::is_exempt(request) {
             return Ok(sets);
         }
         let bindings = self.bindings.load(&*cx.store).await?;

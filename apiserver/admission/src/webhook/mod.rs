@@ -279,7 +279,8 @@ impl AdmissionWebhooks {
         fixed: &Webhooks,
         cache: &WebhookCache,
     ) -> Result<Webhooks, Error> {
-        if request.resource.group == GROUP && EXEMPT.contains(&&*request.resource.resource) {
+        let is_about_webhooks = request.resource.group == GROUP && EXEMPT.contains(&&*request.resource.resource);
+        if is_about_webhooks || crate::own_objects::is_exempt(request) {
             return Ok(fixed.clone());
         }
         let stored = cache.load(&*cx.store, &self.outgoing).await?;

@@ -9,6 +9,8 @@ use crate::config::nodes::NodeSettings;
 use crate::config::{ACME_KEYS, ClusterConfig};
 
 const KUBE_SYSTEM: &str = "/api/v1/namespaces/kube-system";
+/// The field manager exempts these annotations from the cluster's admission policies.
+const KUBE_SYSTEM_PATCH: &str = "/api/v1/namespaces/kube-system?fieldManager=keelson";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 /// Marks a Node that has received its labels, so that new ones can be listed cheaply.
 const LABELED: &str = "keelson.dev/labeled";
@@ -93,7 +95,7 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
         // Tells kube-controller-manager that kube-proxy's limits do not apply. A flag would break a rollback.
         let value = (!is.service_proxy).then_some("false");
         let patch = json!({"metadata": {"annotations": {"keelson.dev/service-proxy": value}}});
-        api.patch(KUBE_SYSTEM, &patch).await?;
+        api.patch(KUBE_SYSTEM_PATCH, &patch).await?;
     }
     if (was.dns, was.service_proxy, was.pod_network) != (is.dns, is.service_proxy, is.pod_network) {
         update_dns_service(api, new).await?;
@@ -112,7 +114,7 @@ async fn remove_class(api: &ApiClient, path: &str, mark: &str) -> Result<()> {
         api.delete(&path).await?;
     }
     let patch = json!({"metadata": {"annotations": {format!("keelson.dev/{mark}"): null}}});
-    api.patch(KUBE_SYSTEM, &patch).await.map(drop)
+    api.patch(KUBE_SYSTEM_PATCH, &patch).await.map(drop)
 }
 
 async fn update_dns_service(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
