@@ -25,6 +25,28 @@ done
 wait
 test "$(kubectl get configmaps --namespace many --no-headers | wc -l)" -gt 10000"#;
 
+/// Only the version that the object is stored in has its field.
+const OBJECT_IN_OLDER_VERSION: &str = r#"kubectl create -f - <<END
+{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: boats.example.org},
+ spec: {group: example.org, scope: Cluster, names: {plural: boats, kind: Boat}, versions: [
+  {name: v1alpha1, served: true, storage: true, schema: {openAPIV3Schema: {type: object,
+    properties: {spec: {type: object, properties: {legacy: {type: string}}}}}}},
+  {name: v1, served: true, storage: false, schema: {openAPIV3Schema: {type: object, properties: {spec: {type: object}}}}}]}}
+END
+kubectl wait --for condition=Established customresourcedefinition boats.example.org
+echo '{apiVersion: example.org/v1alpha1, kind: Boat, metadata: {name: old}, spec: {legacy: x}}' | kubectl create -f -
+kubectl patch customresourcedefinition boats.example.org --type json --patch '[
+  {"op": "replace", "path": "/spec/versions/0/storage", "value": false},
+  {"op": "replace", "path": "/spec/versions/1/storage", "value": true}]'"#;
+const DENY_NEW_SECRETS: &str = r#"kubectl create -f - <<END
+{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: owner}, spec: {
+  matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [secrets]}]},
+  validations: [{expression: "has(object.metadata.labels) && 'owner' in object.metadata.labels"}]}}
+---
+{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: owner},
+ spec: {policyName: owner, validationActions: [Deny]}}
+END"#;
+
 fn assert_runs(cluster: &KubeadmCluster, is_keelson: bool) {
     let versions = cluster.run("kubectl get nodes --no-headers; kubectl version 2>&1 | grep Server\\ Version");
     assert!(
@@ -67,6 +89,9 @@ fn kubeadm_1_34_is_migrated_by_the_manual() {
     cluster.hosts[0].sh("mkdir /etc/kubernetes/config");
     cluster.assert_fails(derive, "Keelson would use /etc/kubernetes/config");
     cluster.hosts[0].sh("rmdir /etc/kubernetes/config");
+    cluster.run(OBJECT_IN_OLDER_VERSION);
+    cluster.assert_fails(check, "old would lose .spec.legacy");
+    cluster.run("kubectl delete customresourcedefinition boats.example.org");
     cluster.run(derive);
     cluster.run("grep 'maxPods: 77' cluster.yaml; grep api.example.com cluster.yaml");
     cluster.run(dry_run);
@@ -87,7 +112,9 @@ fn kubeadm_1_34_is_migrated_by_the_manual() {
     verify(&cluster, "after-failure", false);
 
     eprintln!("--- to Keelson");
+    cluster.run(DENY_NEW_SECRETS);
     assert!(cluster.run(&format!("{pause} --yes")).contains("paused"));
+    cluster.run("kubectl delete validatingadmissionpolicy,validatingadmissionpolicybinding owner");
     cluster.assert_fails(&format!("{finish} --yes"), "worker is not migrated");
     cluster.assert_fails("keelson apply -f cluster.yaml", "worker is a node of kubeadm");
     cluster.worker().sh("keelson status | grep 'migration: incomplete'");

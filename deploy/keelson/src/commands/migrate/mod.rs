@@ -8,6 +8,7 @@ mod compare;
 mod converter;
 mod host;
 mod kubeadm;
+mod leaders;
 mod objects;
 mod plan;
 mod report;

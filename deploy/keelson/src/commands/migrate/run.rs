@@ -12,7 +12,7 @@ use super::kubeadm::facts::KubeadmFacts;
 use super::plan::{self, Direction, HostProgress, Plan, Step};
 use super::report::Report;
 use super::verify_node::{NodeBeforeSwitch, ensure_drained};
-use super::{BackArguments, HostsArguments, NodeFlags, StartArguments, check};
+use super::{BackArguments, HostsArguments, NodeFlags, StartArguments, check, leaders};
 use crate::cluster::api::ApiClient;
 use crate::cluster::rollout::retry;
 use crate::commands::config;
@@ -229,7 +229,9 @@ fn finish_on(hosts: &Hosts, arguments: &HostsArguments, check_lock: CheckLock<'_
     if let Some(name) = hosts.find(|facts| !is_migrated(facts)) {
         bail!("{name} is not migrated yet; run `keelson migrate start` first");
     }
-    block_on(check::hosts_are_listed(&arguments.kubeconfig.client()?, &hosts.config))??;
+    let api = arguments.kubeconfig.client()?;
+    block_on(check::hosts_are_listed(&api, &hosts.config))??;
+    block_on(leaders::wait_until_running(&api, &hosts.config))?.context("nothing was deleted")?;
     let remaining = hosts.remotes.iter().zip(&hosts.facts);
     let remaining = Vec::from_iter(
         remaining
@@ -410,14 +412,19 @@ impl<'a> Run<'a> {
             Step::StopKubeadm => show(&format!("stop-kubeadm {leader}"), ""),
             Step::SwitchToKeelson => switch("switch-to-keelson", &file::to_yaml(&self.hosts.config)?),
             Step::JoinKeelson => show("join-keelson", &issue_bundle()?),
-            Step::SwitchKubelet => self.switch_kubelet(host, || {
-                let bundle = if host.is_control_plane() {
-                    String::new()
-                } else {
-                    issue_bundle()?
-                };
-                show("switch-kubelet", &bundle)
-            }),
+            Step::SwitchKubelet => {
+                if host.is_control_plane() {
+                    block_on(leaders::wait_until_running(&self.api, &self.hosts.config))??;
+                }
+                self.switch_kubelet(host, || {
+                    let bundle = if host.is_control_plane() {
+                        String::new()
+                    } else {
+                        issue_bundle()?
+                    };
+                    show("switch-kubelet", &bundle)
+                })
+            }
             Step::RestoreKubelet => self.switch_kubelet(host, || show("restore-kubelet", "")),
             Step::LeaveKeelson => show(&format!("leave-keelson {leader}"), ""),
             Step::SwitchToKubeadm => switch(&self.with_return_flags("switch-to-kubeadm"), ""),

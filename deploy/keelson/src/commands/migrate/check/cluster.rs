@@ -246,6 +246,7 @@ mod tests {
             version: version.into(),
             metrics: Ok(metrics.into()),
             snapshot: Snapshot::of(&[]),
+            versions: Vec::new(),
             config_maps: vec![kubeadm_config],
             volumes: Vec::new(),
             nodes: Vec::new(),

@@ -4,6 +4,7 @@ mod cluster;
 pub mod drains;
 mod hosts;
 mod restarts;
+mod versions;
 
 use anyhow::{Context, Result, ensure};
 use diagnosis::Json;
@@ -30,6 +31,7 @@ struct Inventory {
     /// The API server's metrics, which include its feature gates.
     metrics: Result<String>,
     snapshot: Snapshot,
+    versions: Vec<versions::VersionPair>,
     nodes: Vec<Value>,
     pods: Vec<Value>,
     volumes: Vec<Value>,
@@ -55,6 +57,7 @@ impl Inventory {
         Ok(Self {
             version,
             metrics: metrics.map(|body| String::from_utf8_lossy(&body).into_owned()),
+            versions: versions::read(&api, &snapshot).await?,
             nodes: snapshot.objects("nodes")?,
             pods: snapshot.objects("pods")?,
             volumes: snapshot.objects("persistentvolumes")?,
@@ -71,6 +74,7 @@ impl Inventory {
     fn check_objects(&self, config: &ClusterConfig, report: &mut Report) -> Result<()> {
         let issues = converter::check(&self.snapshot, config)?;
         cluster::check_import(&issues, report);
+        versions::check(&self.snapshot.objects(objects::CRDS)?, &self.versions, report)?;
         restarts::check(&self.snapshot, &self.pods, &issues, report)?;
         drains::check(config, Direction::ToKeelson, &self.pods, &self.volumes, report);
         Ok(())

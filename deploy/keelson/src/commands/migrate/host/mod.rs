@@ -88,6 +88,9 @@ fn run_prepared(step: &PreparedStep, state: &mut MigrationState) -> Result<()> {
         PreparedStep::SwitchToKeelson => to_keelson::switch(state, &ConfigFile::read("-".as_ref())?.check(None)?),
         PreparedStep::JoinKeelson => to_keelson::join(state, &read_bundle()?),
         PreparedStep::SwitchKubelet => {
+            if state.control_plane.is_some() {
+                to_keelson::store_config()?;
+            }
             let bundle = state.control_plane.is_none().then(read_bundle).transpose()?;
             kubelet::switch(state, bundle.as_ref())
         }

@@ -10,14 +10,14 @@ use migration::{ApiResource, ImportProblem};
 use time::OffsetDateTime;
 
 use super::super::compare::{self, CopyTarget};
-use super::super::converter;
 use super::super::kubeadm::CREDENTIALS_DIR;
 use super::super::kubeadm::static_pod::{CONTROL_PLANE_PODS, ETCD};
 use super::super::objects::{self, Consistency, Snapshot};
+use super::super::{converter, leaders};
 use super::api_fence::{self, Loopback};
 use super::{ControlPlaneState, MigrationState, clean_up, etcd, node_lease, static_pods, systemctl};
 use crate::cluster::config_objects;
-use crate::cluster::config_store::{self, Revision, StoredConfig};
+use crate::cluster::config_store::{self, NotApproved, Revision, StoredConfig};
 use crate::cluster::rollout::retry;
 use crate::commands::manifests;
 use crate::commands::member::MembershipClient;
@@ -76,6 +76,7 @@ pub fn switch(state: &mut MigrationState, config: &ClusterConfig) -> Result<()> 
         Snapshot::read(&api, &objects::discover(&api).await?, Consistency::OneRevision).await
     })??;
     original.remove(objects::belongs_to_server);
+    leaders::release(&mut original, config)?;
     // Keelson may not serve these.
     original.collections.retain(|collection| !collection.items.is_empty());
     closed.report(format_args!("read {} objects", original.object_count()));
@@ -176,15 +177,25 @@ pub fn roll_back(state: &mut MigrationState) -> Result<()> {
 pub fn complete(state: &mut MigrationState) -> Result<()> {
     systemctl("enable --no-reload --now", &[API_SERVER])?;
     api_fence::open()?;
-    let revision = files::applied()?.context("this host has no configuration")?;
-    block_on(retry(API_TIMEOUT, async || store_config(&revision).await))??;
     start_services()?;
     static_pods::stop(&state.node, &[ETCD], GRACE_PERIOD)?;
     state.set_control_plane(ControlPlaneState::Keelson)
 }
 
-async fn store_config(revision: &Revision) -> Result<()> {
+/// Not a part of [`complete`]: the cluster can refuse a write, and the way back must work even then.
+pub fn store_config() -> Result<()> {
+    let revision = files::applied()?.context("this host has no configuration")?;
+    block_on(retry(API_TIMEOUT, async || store_if_missing(&revision).await))?
+        .context("cannot store the cluster configuration")
+}
+
+async fn store_if_missing(revision: &Revision) -> Result<()> {
     let api = node::administrator_client()?;
+    match StoredConfig::read(&api).await {
+        Ok(Some(_)) => return Ok(()),
+        Err(error) if !error.is::<NotApproved>() => return Err(error),
+        _ => (),
+    }
     // No built-in component was on, so none has objects to delete.
     let before = ClusterConfig {
         components: revision.config.components.clone(),
