@@ -22,7 +22,7 @@ use commands::{
     apply, backup, console, image, ingress, init_config, kubectl, manifests, member, reset, setup, status, support,
     token, upgrade, user, virtual_address, why,
 };
-use system::report;
+use system::{output, report};
 
 /// Set up and operate Keelson, a Kubernetes cluster manager.
 #[derive(clap::Parser)]
@@ -144,7 +144,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("keelson: {error:#}");
+            output::error(format_args!("keelson: {error:#}"));
             ExitCode::FAILURE
         }
     }

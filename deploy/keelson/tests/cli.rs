@@ -116,3 +116,13 @@ fn console_link_is_not_on_the_command_line_of_the_browser() {
         stat -c %a "$page"; grep -cF "$(head -1 link)" "$page""#;
     assert_eq!(bash(&format!("{WITH_PKI}; {script}")).1, "600\n1\n");
 }
+
+#[test]
+fn errors_contain_no_escape_sequences() {
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_keelson"))
+        .args(["backup", "check", "/missing\x1b[2J"])
+        .output()
+        .expect("run keelson");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("/missing [2J"), "{error:?}");
+}

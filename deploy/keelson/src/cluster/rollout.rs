@@ -15,7 +15,7 @@ use super::{config_history, config_objects, config_sealed, volume_backups};
 use crate::config::ClusterConfig;
 use crate::config::nodes::NodeSettings;
 use crate::config::render::{Document, GENERATED_DIR, HostEnvironment, NodeDescription, NodeFiles};
-use crate::system::output::Progress;
+use crate::system::output::{self, Progress};
 
 /// How long a node may take. systemd gives an API server five minutes to start, after which it is restored.
 const NODE_TIMEOUT: Duration = Duration::from_secs(420);
@@ -320,7 +320,7 @@ impl<'a> Rollout<'a> {
             report.context("the node did not respond; see `journalctl -u keelson-config` on it")
         });
         if let Some(error) = report.await?.error {
-            return Err(anyhow!(error.replace(char::is_control, " ")));
+            return Err(anyhow!(output::single_line(&error)));
         }
         retry(API_TIMEOUT, async || {
             let is_ready = has_condition(&self.api.get(&path).await?, "Ready");

@@ -203,7 +203,9 @@ impl Cluster {
         block_on(async {
             let stored = match StoredConfig::read(&api).await {
                 Err(error) if error.is::<NotApproved>() => {
-                    eprintln!("warning: using this node's copy of the configuration: {error}");
+                    output::error(format_args!(
+                        "warning: using this node's copy of the configuration: {error}"
+                    ));
                     None
                 }
                 stored => stored?,

@@ -275,7 +275,7 @@ fn render(findings: Vec<Finding>) -> String {
             Verdict::Invalid => "INVALID",
             Verdict::Blocked => "BLOCKED      returns 503:",
         };
-        text += &format!("  {label:12} {}\n", message.replace(char::is_control, " "));
+        text += &format!("  {label:12} {}\n", output::single_line(&message));
     }
     if supported.is_empty() {
         text

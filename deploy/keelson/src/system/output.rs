@@ -16,7 +16,23 @@ pub fn line(text: impl Display) {
         }
         return;
     }
-    let _ = writeln!(std::io::stdout().lock(), "{text}");
+    let _ = writeln!(std::io::stdout().lock(), "{}", printable(text));
+}
+
+/// Prints to standard error.
+pub fn error(text: impl Display) {
+    let _ = writeln!(std::io::stderr().lock(), "{}", printable(text));
+}
+
+/// Much of the output quotes nodes and tenants, which must not control the operator's terminal.
+fn printable(text: impl Display) -> String {
+    let is_unsafe = |c: char| c.is_control() && c != '\n' && c != '\t';
+    text.to_string().replace(is_unsafe, " ")
+}
+
+/// For quoted text, which could otherwise add lines that look like the command's own.
+pub fn single_line(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 /// Set by `keelson apply`, which reports the progress of many hosts itself.
@@ -79,6 +95,12 @@ pub fn relative_time(seconds: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn escape_sequences_do_not_reach_the_terminal() {
+        assert_eq!(printable("a\x1b[2J\rb\u{9b}c\n\tü"), "a [2J b c\n\tü");
+        assert_eq!(single_line("a\nforged\x1b"), "a forged ");
+    }
 
     #[test]
     fn relative_time_has_a_fitting_unit() {

@@ -73,8 +73,10 @@ impl Verdict {
 
 /// Messages quote nodes, which must not control the operator's terminal.
 fn printable(text: &str) -> String {
-    let visible = |c: char| if c.is_control() { ' ' } else { c };
-    text.trim().chars().map(visible).take(MAX_MESSAGE_CHARS).collect()
+    output::single_line(text.trim())
+        .chars()
+        .take(MAX_MESSAGE_CHARS)
+        .collect()
 }
 
 /// A subject is a node or a link between two, or empty for the whole cluster.

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::objects::{Snapshot, parse, qualified_name};
 use super::report::abbreviated;
+use crate::system::output;
 
 /// The differences that a direction of the migration expects.
 #[derive(Clone, Copy)]
@@ -115,9 +116,8 @@ fn find_differences(original: &Value, copy: &Value, path: &mut String, found: &m
 
 /// One line for each kind of difference.
 pub fn describe(differences: &BTreeMap<String, Vec<String>>) -> Vec<String> {
-    let line = |(path, objects): (&String, &Vec<String>)| {
-        format!("  {path}: {}", abbreviated(objects)).replace(char::is_control, " ")
-    };
+    let line =
+        |(path, objects): (&String, &Vec<String>)| output::single_line(&format!("  {path}: {}", abbreviated(objects)));
     differences.iter().map(line).collect()
 }
 

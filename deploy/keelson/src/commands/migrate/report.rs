@@ -84,7 +84,7 @@ impl Report {
             output::line(format_args!("{heading}:"));
             for Finding { subject, message } in findings {
                 // Tenants choose some of these names.
-                output::line(format!("  {subject}: {message}").replace(char::is_control, " "));
+                output::line(output::single_line(&format!("  {subject}: {message}")));
             }
         }
     }
