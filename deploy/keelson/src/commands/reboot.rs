@@ -160,12 +160,7 @@ impl Reboot<'_> {
         }
         let hosts = in_parallel(&nodes, |node| {
             let remote = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
-            // A node reports its own address, and could name another's.
-            ensure!(
-                remote.probe(false)?.name.as_ref() == Some(&node.name),
-                "{}: the host at its address is not this node",
-                node.name
-            );
+            remote.probe(false)?.ensure_is_node(&node.name, &Default::default())?;
             let is_due =
                 !arguments.if_required || run.is_current(&node.name) || remote.query(IS_REQUIRED_SCRIPT, "")?;
             Ok(is_due.then_some(remote))

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::release::package::PackageFormat;
 use crate::release::platform::{self, Platform};
@@ -37,6 +37,16 @@ pub struct HostFacts {
 }
 
 impl HostFacts {
+    /// A node reports its own address, and could name any host that accepts the administrator's SSH key. `cas` are
+    /// those of the cluster, or empty if they are unknown.
+    pub fn ensure_is_node(&self, name: &str, cas: &BTreeSet<String>) -> Result<()> {
+        ensure!(
+            self.name.as_deref() == Some(name) && (cas.is_empty() || !cas.is_disjoint(&self.cas)),
+            "{name}: the host at its address is not this node"
+        );
+        Ok(())
+    }
+
     pub fn parse(text: &str) -> Self {
         let mut facts = Self::default();
         for line in text.lines() {
@@ -81,5 +91,24 @@ impl HostFacts {
 
     pub fn is_member(&self) -> bool {
         self.name.is_some() && !self.was_interrupted_in("init") && !self.was_interrupted_in("join")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_is_known_by_its_name_and_ca() {
+        let cas = BTreeSet::from(["old".to_owned(), "new".to_owned()]);
+        for (facts, expected) in [
+            ("name w1\nca old", true),
+            ("name w2\nca old", false),
+            ("name w1\nca foreign", false),
+            ("", false),
+        ] {
+            let outcome = HostFacts::parse(facts).ensure_is_node("w1", &cas);
+            assert_eq!(outcome.is_ok(), expected, "{facts}");
+        }
     }
 }

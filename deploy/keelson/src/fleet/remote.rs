@@ -5,7 +5,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use serde::de::DeserializeOwned;
 
 use super::facts::{HostFacts, PROBE_SCRIPT};
@@ -15,6 +15,7 @@ use crate::cluster::workloads::WorkloadsFlag;
 use crate::config::{ClusterConfig, Host, SshSettings};
 use crate::node;
 use crate::release::component::COMPONENTS;
+use crate::system::host;
 
 /// Where a release is uploaded. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
 pub const STAGE_DIR: &str = "/var/lib/keelson/apply/release";
@@ -48,17 +49,21 @@ impl Remote {
         })
     }
 
-    /// A node of this host's cluster. The configuration's SSH settings may be valid only on a workstation, so the
-    /// node's own address is the fallback.
-    pub fn for_node(node: &ClusterNode, user: &str) -> Result<Self> {
-        Self::with_config(node, Some(user), &node::files::applied()?.unwrap_or_default().config)
+    /// A node of this host's cluster, once the host at its address has proved to be that node. The configuration's SSH
+    /// settings may be valid only on a workstation, so the node's own address is the fallback.
+    pub fn for_node(node: &ClusterNode, user: &str) -> Result<(Self, HostFacts)> {
+        let remote = Self::with_config(node, Some(user), &node::files::applied()?.unwrap_or_default().config)?;
+        let facts = HostFacts::parse(&remote.run(PROBE_SCRIPT, "")?);
+        let own = HostFacts::parse(&host::run("sh", &["-c", PROBE_SCRIPT])?);
+        facts.ensure_is_node(&node.name, &own.cas)?;
+        Ok((remote, facts))
     }
 
     pub fn is_this_host(&self) -> bool {
         self.target.is_none()
     }
 
-    /// Like [`Self::for_node`], also on a workstation.
+    /// Like [`Self::for_node`], also on a workstation, but without checking the host.
     pub fn with_config(node: &ClusterNode, user: Option<&str>, config: &ClusterConfig) -> Result<Self> {
         let remote = |target| Self {
             name: node.name.clone(),
@@ -213,11 +218,13 @@ impl Remote {
             script +=
                 &format!("if path=$(command -v {program}); then echo checksum {program} $(sha256sum <$path); fi\n");
         }
-        match self.run(&script, "") {
-            Ok(output) => Ok(HostFacts::parse(&output)),
-            Err(error) => bail!("{error:#}; to continue without this host, add --skip {}", self.name),
-        }
+        let output = self.run(&script, "").map_err(|error| advise_skip(&error, &self.name))?;
+        Ok(HostFacts::parse(&output))
     }
+}
+
+pub fn advise_skip(error: &anyhow::Error, host: &str) -> anyhow::Error {
+    anyhow!("{error:#}; to continue without this host, add --skip {host}")
 }
 
 /// Wraps a script so that it runs the uploaded programs, and a later probe sees whether it has finished.

@@ -34,15 +34,15 @@ fn upgrade_order(hosts: &[&Remote], wanted: &[UpgradeComponent]) -> Vec<(usize, 
             .copied()
             .filter(|component| *component >= UpgradeComponent::Kubelet),
     );
-    if wanted.is_empty() || !on_workers.is_empty() {
+    if has_any(false, wanted) {
         order.extend(workers.iter().map(|index| (*index, on_workers.clone())));
     }
     order
 }
 
 /// Whether a host runs any of these components.
-pub fn has_any(host: &Remote, wanted: &[UpgradeComponent]) -> bool {
-    !upgrade_order(&[host], wanted).is_empty()
+pub fn has_any(is_control_plane: bool, wanted: &[UpgradeComponent]) -> bool {
+    is_control_plane || wanted.is_empty() || wanted.iter().any(|component| *component >= UpgradeComponent::Kubelet)
 }
 
 /// `precondition` is called before each pass, once this `keelson` is in the host's [`STAGE_DIR`].

@@ -10,7 +10,7 @@ use super::source::{self, ImageArchive};
 use super::{names, platforms};
 use crate::cluster::nodes;
 use crate::fleet::SkipFlag;
-use crate::fleet::remote::Remote;
+use crate::fleet::remote::{Remote, advise_skip};
 use crate::local;
 use crate::node::{self};
 use crate::system::{block_on, containerd_config, output, runtime};
@@ -99,8 +99,8 @@ fn load_over_ssh(archive: &Path, user: &str, skip: &SkipFlag, progress: &output:
     let architectures = platforms::architectures(File::open(archive)?)?;
     let mut is_loaded = false;
     for node in skip.filter(&nodes, |node| &node.name)? {
-        let remote = Remote::for_node(&node, user)?;
-        let architecture = remote.probe(false)?.platform()?.architecture;
+        let (remote, facts) = Remote::for_node(&node, user).map_err(|error| advise_skip(&error, &node.name))?;
+        let architecture = facts.platform()?.architecture;
         if platforms::is_for_other_nodes(&architectures, architecture) {
             progress.step(format_args!(
                 "skipped {}: the image is not built for {architecture}",

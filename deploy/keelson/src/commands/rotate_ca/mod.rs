@@ -213,8 +213,8 @@ fn update_next_node(
     match &arguments.ssh {
         _ if at == 0 => renewal::renew_due_with_lease(OffsetDateTime::now_utc())?,
         Some(user) => {
-            Remote::for_node(&nodes[at], user)?
-                .show(&format!("{HELD_VARIABLE}=1 {RENEW_COMMAND}"), "")
+            Remote::for_node(&nodes[at], user)
+                .and_then(|(remote, _)| remote.show(&format!("{HELD_VARIABLE}=1 {RENEW_COMMAND}"), ""))
                 .context("cannot update a node; fix the problem, then run this command again")?;
         }
         None => {

@@ -16,7 +16,7 @@ use crate::cluster::lease::RolloutLease;
 use crate::cluster::nodes;
 use crate::cluster::workloads::{Baseline, OBSERVATION_PERIOD, WorkloadsFlag};
 use crate::fleet::facts::{HostFacts, PROBE_SCRIPT};
-use crate::fleet::remote::Remote;
+use crate::fleet::remote::{Remote, advise_skip};
 use crate::fleet::{SkipFlag, in_parallel, payload, rolling};
 use crate::node::bundle::NodeDescription;
 use crate::node::files::{read_file, write_file};
@@ -102,14 +102,15 @@ fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
     // Unlike the kubelet, kube-proxy may read all nodes.
     let api = node::client_as("kube-proxy")?;
     let nodes = block_on(nodes::list(&api))??;
-    let selected = arguments.skip.filter(&nodes, |node| &node.name)?;
-    let remotes = in_parallel(&selected, |node| Remote::for_node(node, user))?;
-    let remotes = Vec::from_iter(
-        remotes
-            .iter()
-            .filter(|remote| rolling::has_any(remote, &arguments.components)),
-    );
-    let platforms = in_parallel(&remotes, |remote| remote.probe(false)?.platform()).context(UNCHANGED)?;
+    let mut selected = arguments.skip.filter(&nodes, |node| &node.name)?;
+    selected.retain(|node| rolling::has_any(node.control_plane, &arguments.components));
+    let hosts = in_parallel(&selected, |node| {
+        let (remote, facts) = Remote::for_node(node, user).map_err(|error| advise_skip(&error, &node.name))?;
+        Ok((remote, facts.platform()?))
+    })
+    .context(UNCHANGED)?;
+    let (remotes, platforms): (Vec<_>, Vec<_>) = hosts.into_iter().unzip();
+    let remotes = Vec::from_iter(&remotes);
     let work = contents::unpack_directory(Path::new(WORK_DIR))?;
     let payloads =
         payload::prepare(&arguments.paths, &platforms, &arguments.verification(), work.path()).context(UNCHANGED)?;
