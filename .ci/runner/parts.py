@@ -155,7 +155,7 @@ UNIT = Part(
 
 # The names that KEELSON_SKIP accepts, and the tests that each one leaves out.
 SKIPPABLE: dict[str, str] = {
-    "age": any_of("binary(=systemd) & test(/^volume_backup::/)", LIFECYCLE),
+    "age": any_of("binary(=systemd) & test(/^(rehearsal|volume_backup)::/)", LIFECYCLE),
     "ansible": "test(=clients_work_unchanged)",
     "arm64-toolchain": f"{PLATFORMS} & test(arm64)",
     "cel-calls": CEL_COMPARISON,
@@ -182,7 +182,7 @@ SKIPPABLE: dict[str, str] = {
     "kubeadm-operator": MIGRATION,
     "kubernetes": "binary(=differential)",
     "libfaketime": f"{CHAOS} | ({SYSTEMD})",
-    "manual-software": any_of("binary(=systemd) & test(/^manual::(tasks|tutorial)::|^migration::/)", LIFECYCLE),
+    "manual-software": any_of("binary(=systemd) & test(/^(manual::(tasks|tutorial)|migration|rehearsal)::/)", LIFECYCLE),
     "nginx": NGINX_COMPARISON,
     "oauth2-proxy": "test(/^applications::oauth2_/)",
     "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, MIGRATION, LIFECYCLE, KERNEL, PLATFORMS),
@@ -197,9 +197,9 @@ SKIPPABLE: dict[str, str] = {
     "release-65358c8": "test(release_65358c8_)",
     "release-d361a4c": any_of(UPGRADE, LIFECYCLE, f"{PLATFORMS} & test(::previous_release_)"),
     "release-f2230b6": "test(release_f2230b6_)",
-    "s3-client": any_of("binary(=systemd) & test(/^volume_backup::/)", LIFECYCLE),
+    "s3-client": any_of("binary(=systemd) & test(/^(rehearsal|volume_backup)::/)", LIFECYCLE),
     "s3-server": any_of(
-        "binary(=systemd) & test(/^(s3|cluster_services|volume_backup|manual::tutorial)::/)", LIFECYCLE
+        "binary(=systemd) & test(/^(s3|cluster_services|rehearsal|volume_backup|manual::tutorial)::/)", LIFECYCLE
     ),
     "stream-client": "test(/^node::streams::/)",
     "systemd-resolved": "test(/^node_network::dns_/)",

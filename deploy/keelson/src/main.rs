@@ -62,7 +62,7 @@ enum Command {
     Join(setup::JoinArguments),
     /// Back up the running cluster to a single file. Run on a control plane node.
     Backup(backup::BackupArguments),
-    /// Restore a cluster from a backup, on a new host or on its first node.
+    /// Restore a cluster from a backup, on a new host or on its first node, or rehearse that on a spare host.
     Restore(backup::RestoreArguments),
     /// Manage the API servers that replicate the cluster's store. Run on a control plane node.
     Member(member::MemberArguments),
@@ -107,7 +107,13 @@ enum Command {
 
 fn main() -> ExitCode {
     let invocation::Invocation { cli, json_lists } = daemon::cli::parse();
-    let run = || match cli.command {
+    let confined = match cli.command {
+        Command::Completion { .. } => Ok(()),
+        Command::Join(_) => node::rehearsal::ensure_inactive(),
+        Command::Reset(_) => node::rehearsal::enter_or_disconnect(),
+        _ => node::rehearsal::enter(),
+    };
+    let dispatch = || match cli.command {
         Command::Pki(command) => commands::pki::run(command),
         Command::Local(command) => local::run(command),
         Command::Preflight(flags) => flags.check_networks().and_then(|()| node::preflight::run()),
@@ -137,6 +143,7 @@ fn main() -> ExitCode {
         Command::Image(command) => image::run(command),
         Command::Completion { shell } => invocation::print_completion(shell),
     };
+    let run = || confined.and_then(|()| dispatch());
     let outcome = match json_lists {
         Some(lists) => report::as_json(lists, run),
         None => run(),

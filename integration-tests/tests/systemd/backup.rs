@@ -119,14 +119,22 @@ fn second_control_plane_node_joins_the_restored_cluster() {
     eprintln!("--- nothing is touched while the other one would go on with the old cluster");
     let refused = keelson(&one, "restore /root/backup --replace").expect_err("two clusters");
     assert!(refused.contains("two is still serving the cluster"), "{refused}");
+    assert!(refused.contains("--rehearse") && !refused.contains("rm "), "{refused}");
     assert_eq!(one.property("kube-apiserver", "ActiveState"), "active");
 
     eprintln!("--- emptied, it joins what was restored");
-    two.run(["systemctl", "stop", "kube-apiserver"]);
-    two.run(["rm", "-r", "/var/lib/kube-apiserver"]);
+    assert_fails(&two, "keelson member set-aside", "use --yes");
+    let printed = run(&two, "keelson member set-aside --yes");
+    let undo = printed
+        .split('`')
+        .find(|part| part.starts_with("mv "))
+        .expect("a way to undo it");
+    run(&two, &format!("{undo}; systemctl start kube-apiserver"));
+    wait_for(&one, "kubectl create configmap quorum", "created");
+    run(&two, "keelson member set-aside --yes");
     let output = keelson(&one, "restore /root/backup --replace").expect("restored");
     assert!(
-        output.contains("two: run `rm -r /var/lib/kube-apiserver` on that node before starting its API server"),
+        output.contains("two: run `keelson member set-aside` on that node"),
         "{output}"
     );
     two.run(["systemctl", "start", "kube-apiserver"]);

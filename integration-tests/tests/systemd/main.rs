@@ -29,6 +29,7 @@ mod packages;
 mod platforms;
 mod power_cuts;
 mod reboot;
+mod rehearsal;
 mod releases;
 mod renewal;
 mod rollouts;

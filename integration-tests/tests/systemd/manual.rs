@@ -31,7 +31,7 @@ const SKIPPED: [&str; 5] = [
 /// Commands that run on the second host.
 const ON_SECOND: [&str; 3] = [
     "keelson join ",
-    "systemctl stop kube-apiserver",
+    "keelson member set-aside",
     "systemctl start kube-apiserver",
 ];
 /// Commands that print join commands, which have another form outside a terminal.
@@ -72,6 +72,7 @@ const TESTED_SEPARATELY: &[&str] = &[
     crate::migration::PAGE,
     crate::migration::COMPONENTS_PAGE,
     crate::reboot::PAGE,
+    crate::rehearsal::PAGE,
     crate::volume_backup::PAGE,
     crate::volume_move::PAGE,
     tasks::AUDIT,
@@ -89,7 +90,7 @@ const PLACEHOLDERS: [(&str, &str); 6] = [
     ),
     ("remove NAME", "remove beta"),
     ("NAME", "alpha"),
-    ("keelson_0.3.0_amd64.tar", "/keelson/new-programs"),
+    ("keelson_0.4.0_amd64.tar", "/keelson/new-programs"),
     (
         "restore FILE",
         "restore /srv/backups/* --replace --passphrase-file backup-passphrase",

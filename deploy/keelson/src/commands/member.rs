@@ -1,16 +1,18 @@
 //! `keelson member`: lists and removes the API servers that replicate the cluster's store.
 
 mod servers;
+mod set_aside;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
 use proto::raft as pb;
 
-use crate::system::{output, report};
+use crate::system::{block_on, output, report};
 pub use servers::{MemberState, MembershipClient};
 
 const PKI_DIR: &str = "/etc/kubernetes/pki";
+pub const SET_ASIDE_COMMAND: &str = "keelson member set-aside";
 
 /// Manage the API servers that replicate the cluster's store.
 #[derive(clap::Args)]
@@ -31,37 +33,49 @@ enum MemberCommand {
         /// Name of the member, or its address if the name is ambiguous.
         name: String,
     },
+    /// Stop this node's API server and move its data aside, so that it joins the other members afresh.
+    SetAside {
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 pub fn run(arguments: &MemberArguments) -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
-        let servers = MembershipClient::from_pki_dir(&arguments.pki)?;
-        match &arguments.command {
-            MemberCommand::List => {
-                for (member, state) in servers.states().await? {
-record(&member, &state);
-                    let state = state.map_or_else(|error| format!("not responding: {error:#}"), str::to_owned);
-                    output::line(format_args!("{:<20} {:<24} {state}", member.name, member.address));
-                }
-                Ok(())
-            }
-            MemberCommand::Remove { name } => {
-                let membership = servers.members().await?;
-                let gone = find_member(&membership, name)?;
-                if servers.query(&gone.address).await.is_ok_and(|reply| reply.node_id == gone.node_id) {
-                    let states = servers.states().await?;
-                    let running = states.iter().filter(|(_, state)| state.is_ok()).count();
-                    bail!("{name} is still running; {}", removal_advice(running, states.len()));
-                }
-                servers.remove(gone.node_id).await?;
-                output::line(format_args!(
-                    "removed {name}; if its host comes back, delete /var/lib/kube-apiserver on it before its API server starts"
-                ));
-                Ok(())
-            }
-        }
-    })
+    match &arguments.command {
+        MemberCommand::List => block_on(list(&arguments.pki))?,
+        MemberCommand::Remove { name } => block_on(remove(&arguments.pki, name))?,
+        MemberCommand::SetAside { yes } => set_aside::run(*yes),
+    }
+}
+
+async fn list(pki: &Path) -> Result<()> {
+    for (member, state) in MembershipClient::from_pki_dir(pki)?.states().await? {
+        record(&member, &state);
+        let state = state.map_or_else(|error| format!("not responding: {error:#}"), str::to_owned);
+        output::line(format_args!("{:<20} {:<24} {state}", member.name, member.address));
+    }
+    Ok(())
+}
+
+async fn remove(pki: &Path, name: &str) -> Result<()> {
+    let servers = MembershipClient::from_pki_dir(pki)?;
+    let membership = servers.members().await?;
+    let gone = find_member(&membership, name)?;
+    if servers
+        .query(&gone.address)
+        .await
+        .is_ok_and(|reply| reply.node_id == gone.node_id)
+    {
+        let states = servers.states().await?;
+        let running = states.iter().filter(|(_, state)| state.is_ok()).count();
+        bail!("{name} is still running; {}", removal_advice(running, states.len()));
+    }
+    servers.remove(gone.node_id).await?;
+    output::line(format_args!(
+        "removed {name}; if its host comes back and should rejoin, run `{SET_ASIDE_COMMAND}` on it"
+    ));
+    Ok(())
 }
 
 /// Adds a member to the JSON output.

@@ -14,7 +14,7 @@ use super::member::MembershipClient;
 use crate::local::CgroupHierarchies;
 use crate::node::host_state::{HostState, STORE_DIR};
 use crate::node::install::{CONFIG_DIR, UNITS};
-use crate::node::{CLUSTER_DIR, agent, containerd, files};
+use crate::node::{CLUSTER_DIR, agent, containerd, files, rehearsal};
 use crate::pki;
 use crate::system::containerd_config::PAUSE_IMAGE;
 use crate::system::{block_on, host, output, runtime};
@@ -28,6 +28,8 @@ pub(super) const VOLUMES_DIR: &str = "/var/lib/keelson/volumes";
 /// Exists until the reset is complete, because the leftovers of an interrupted reset could look like another
 /// installation.
 const RESET_MARKER: &str = "/var/lib/keelson/reset";
+/// A rehearsal began with these empty. A real restore on this host would take its volumes for the current data.
+const REHEARSAL_DIRS: [&str; 3] = [VOLUMES_DIR, rehearsal::BACKUP_DIR, CONFIG_DIR];
 /// The daemons that run as their own users.
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
@@ -95,16 +97,26 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     let root = Path::new("/");
     let found = HostState::read(root);
-    if !is_keelson_installed(&found, root) {
+    let is_rehearsal = rehearsal::is_active();
+    if !is_rehearsal && !is_keelson_installed(&found, root) {
         output::line("this host is not part of a cluster; nothing to reset");
         return Ok(());
     }
     let name = found.machine.as_ref().map(|machine| machine.name.as_str());
-    crate::node::node_volumes::print_local(name, Path::new(VOLUMES_DIR));
-    if !arguments.yes {
-        confirm(&found)?;
+    if is_rehearsal {
+        output::line(format_args!(
+            "this ends the rehearsal, and deletes the copy of the cluster with everything in {}",
+            REHEARSAL_DIRS.join(", ")
+        ));
+    } else {
+        crate::node::node_volumes::print_local(name, Path::new(VOLUMES_DIR));
     }
-    if let Err(error) = leave_raft_group(&found) {
+    match (arguments.yes, is_rehearsal) {
+        (true, _) => (),
+        (false, true) => output::confirm()?,
+        (false, false) => confirm(&found)?,
+    }
+    if !is_rehearsal && let Err(error) = leave_raft_group(&found) {
         ensure!(
             arguments.force,
             "{error:#}; the other control plane nodes may lose quorum without this one: start them first, or use --force"
@@ -141,6 +153,13 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     step("systemd", host::run("systemctl", &["daemon-reload"]).map(drop));
     step("containerd", restore_runtime(root));
     step("cannot remove the system users", remove_users());
+    // The isolation outlasts whatever a failed step has left.
+    if is_rehearsal
+        && errors.is_empty()
+        && let Err(error) = end_rehearsal()
+    {
+        errors.push(format!("cannot end the rehearsal: {error:#}"));
+    }
     if errors.is_empty() && Path::new(RESET_MARKER).exists() {
         fs::remove_file(RESET_MARKER).context(RESET_MARKER)?;
     }
@@ -159,6 +178,20 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     }
     output::line("this host is no longer part of a cluster; the Keelson binaries remain installed");
     Ok(())
+}
+
+fn end_rehearsal() -> Result<()> {
+    for directory in REHEARSAL_DIRS.map(Path::new).into_iter().filter(|path| path.exists()) {
+        // Operators move the volumes to another disk behind a symbolic link.
+        if directory.is_symlink() {
+            for entry in fs::read_dir(directory)? {
+                wipe(&entry?.path(), Path::new(""))?;
+            }
+        } else {
+            wipe(directory, Path::new(""))?;
+        }
+    }
+    rehearsal::end()
 }
 
 /// Whether Keelson installed anything here. Another Kubernetes has a kubelet and directories with the same names.

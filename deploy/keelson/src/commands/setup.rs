@@ -428,7 +428,7 @@ fn rejoin_commands(machine: &NodeDescription) -> String {
     )
 }
 
-fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<PausedUnit> {
+pub(super) fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<PausedUnit> {
     let is_off = bundle
         .revision
         .as_ref()

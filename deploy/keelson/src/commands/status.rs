@@ -53,6 +53,10 @@ pub fn status() -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     report_version();
     let host = HostState::read(Path::new("/"));
+    ensure!(
+        crate::node::rehearsal::report_status() == 0,
+        "found 1 problem(s), see above"
+    );
     let Some(machine) = host.machine else {
         ensure!(super::migrate::report_status() == 0, "found 1 problem(s), see above");
         ensure!(

@@ -3,9 +3,9 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::{MetadataExt, chown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use super::bundle::NodeDescription;
 use crate::config::arguments;
@@ -23,6 +23,24 @@ pub const RESTORE_FILE: &str = "restore";
 pub fn inherit_owner(file: &Path) -> std::io::Result<()> {
     let directory = std::fs::metadata(file.parent().unwrap_or(file))?;
     chown(file, Some(directory.uid()), Some(directory.gid()))
+}
+
+/// Moves the store's data into a subdirectory, since the store may be on its own disk. Returns that directory if
+/// anything was moved.
+pub fn move_store_aside(store: &Path, name: &str) -> Result<Vec<PathBuf>> {
+    let directory = store.join(name);
+    let mut moved = Vec::new();
+    for part in STORE_PARTS
+        .iter()
+        .map(|part| store.join(part))
+        .filter(|part| part.exists())
+    {
+        let put = fs::create_dir_all(&directory)
+            .and_then(|()| fs::rename(&part, directory.join(part.file_name().unwrap_or_default())));
+        put.with_context(|| format!("cannot move {}", part.display()))?;
+        moved = vec![directory.clone()];
+    }
+    Ok(moved)
 }
 
 #[derive(Debug, PartialEq, Eq)]

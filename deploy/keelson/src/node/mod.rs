@@ -25,6 +25,7 @@ pub mod node_list;
 pub mod node_volumes;
 pub mod overlap;
 pub mod preflight;
+pub mod rehearsal;
 pub mod renewal;
 pub mod services;
 pub mod token_join;

@@ -44,7 +44,7 @@ pub struct NodeList {
 }
 
 /// The file next to the list that holds the API's virtual IP.
-const VIRTUAL_ADDRESS_FILE: &str = "virtual-address";
+pub const VIRTUAL_ADDRESS_FILE: &str = "virtual-address";
 /// Kept apart from the list, which earlier releases must still be able to read.
 const API_NAMES_FILE: &str = "api-names.json";
 
@@ -389,7 +389,7 @@ fn server_address(machine: &NodeDescription) -> String {
     api_server_address(machine.address)
 }
 
-fn api_server_address(address: IpAddr) -> String {
+pub fn api_server_address(address: IpAddr) -> String {
     SocketAddr::new(address, 6443).to_string()
 }
 

@@ -13,6 +13,7 @@ use super::s3::{self, S3Arguments};
 use super::schedule::{self, EnableArguments};
 use super::take::{BackupJob, TakeArguments, list_local, take_backup};
 use crate::config::backup::DEFAULT_BACKUP_DIR;
+use crate::node::rehearsal;
 use crate::system::output;
 
 /// Back up the running cluster to a single file. Run on a control plane node.
@@ -50,7 +51,7 @@ pub struct BackupSource {
     passphrase_file: Option<PathBuf>,
     /// YAML file with the S3 endpoint and credentials.
     #[arg(long, value_name = "FILE")]
-    s3_config: Option<PathBuf>,
+    pub s3_config: Option<PathBuf>,
 }
 
 impl BackupSource {
@@ -61,7 +62,7 @@ impl BackupSource {
             &self.s3_config,
         ) {
             (None, None) => read(&self.file),
-            (Some(url), Some(config)) => read(s3::download(url, config)?.path()),
+            (Some(url), Some(config)) => read(rehearsal::on_host_network(|| s3::download(url, config))?.path()),
             (Some(_), None) => bail!("add --s3-config FILE, with the S3 endpoint and credentials"),
             (None, Some(_)) => bail!("--s3-config needs a backup URL that starts with s3://"),
         }

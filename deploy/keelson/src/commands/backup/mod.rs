@@ -11,14 +11,17 @@ pub mod configured;
 mod files;
 mod passphrase;
 pub mod record;
+mod rehearse;
 mod restore;
 mod retention;
 mod s3;
 mod schedule;
 mod store;
 mod take;
+mod volume_download;
 
 pub use command::{BackupArguments, run};
 pub use restore::{RestoreArguments, restore};
+pub use retention::timestamp;
 pub use s3::S3Client;
 pub use schedule::{SERVICE, own_settings};

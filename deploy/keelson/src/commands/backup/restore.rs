@@ -20,12 +20,14 @@ use time::OffsetDateTime;
 use super::archive::{self, BackupContents, BackupEntry};
 use super::command::{BackupSource, taken_at};
 use super::files::{BackupFile, CLUSTER_DIR, CONFIG_DIR};
+use super::rehearse::{self, RehearsalArguments};
 use super::{retention, schedule};
-use crate::commands::member::MembershipClient;
+use crate::commands::member::{MembershipClient, SET_ASIDE_COMMAND};
 use crate::commands::{manifests, setup};
 use crate::node::host_state::{self, RESTORE_FILE, STORE_DIR};
+use crate::node::node_list::{VIRTUAL_ADDRESS_FILE, api_server_address};
 use crate::node::units::PausedUnit;
-use crate::node::{self, NodeList, STORE_PARTS};
+use crate::node::{self, NodeList, STORE_PARTS, rehearsal};
 use crate::pki;
 use crate::system::{host, output};
 
@@ -39,7 +41,7 @@ const CONTROL_PLANE_UNITS: [&str; 4] = [
     "kube-apiserver",
 ];
 
-/// Restore a cluster from a backup, on a new host or on its first node.
+/// Restore a cluster from a backup, on a new host or on its first node, or rehearse that on a spare host.
 #[derive(clap::Args)]
 pub struct RestoreArguments {
     #[command(flatten)]
@@ -51,6 +53,8 @@ pub struct RestoreArguments {
     /// deleted.
     #[arg(long)]
     replace: bool,
+    #[command(flatten)]
+    rehearsal: RehearsalArguments,
 }
 
 /// The cluster state already on this host.
@@ -123,6 +127,12 @@ fn choose_mode(
 
 pub fn restore(arguments: &RestoreArguments) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    if !arguments.rehearsal.rehearse {
+        rehearsal::ensure_inactive()?;
+    } else if !rehearsal::is_active() {
+        let present = ExistingState::read(Path::new("/"));
+        rehearse::check_spare_host(present.authority.is_some() || present.is_first || present.has_data)?;
+    }
     arguments.source.with_file(|path| restore_from(path, arguments))
 }
 
@@ -142,14 +152,26 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
         "this host's clock is earlier than the backup's time, {}; correct the clock first",
         taken_at(&contents)
     );
+    let is_rehearsal = arguments.rehearsal.rehearse;
+    if is_rehearsal {
+        // It may name a directory that the live cluster shares.
+        kept.remove(Path::new(schedule::ENV_FILE.trim_start_matches('/')));
+    }
     let content = |directory: &str, name: &str| kept.get(&Path::new(directory).join(name)).map(|file| &*file.content);
     let authority = content(CONFIG_DIR, "pki/ca.crt");
-    let files = choose_mode(
-        &ExistingState::read(root),
-        authority,
-        arguments.replace,
-        &taken_at(&contents),
-    )?;
+    let present = ExistingState::read(root);
+    if is_rehearsal {
+        ensure!(
+            authority.is_some(),
+            "the backup contains only API objects; a rehearsal needs one with the keys"
+        );
+        ensure!(
+            present.authority.is_none() || present.authority.as_deref() == authority,
+            "this host rehearses with another CA; end that rehearsal with `keelson reset` first"
+        );
+    }
+    let may_replace = arguments.replace || rehearsal::is_unfinished();
+    let files = choose_mode(&present, authority, may_replace, &taken_at(&contents))?;
     let node_list = match (&files, NodeList::load(&root.join(CLUSTER_DIR))?) {
         (RestoreMode::Complete, present) if !present.is_empty() => present,
         _ => NodeList::from_backup(
@@ -158,10 +180,31 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
         )?,
     };
     let first = node_list.local_node().context("the node list is empty")?;
-    let address = arguments.address.unwrap_or(first.address);
-    check_address(address, files == RestoreMode::Complete && address == first.address)?;
     let others = other_control_planes(&node_list, &contents);
-    ensure_peers_stopped(&others, &kept)?;
+    let address = if is_rehearsal {
+        rehearsal::isolate()?;
+        rehearsal::address_like(first.address)
+    } else {
+        let address = arguments.address.unwrap_or(first.address);
+        let virtual_address = content(CLUSTER_DIR, VIRTUAL_ADDRESS_FILE);
+        let virtual_address = virtual_address.and_then(|text| str::from_utf8(text).ok()?.trim().parse().ok());
+        let is_same_node = files == RestoreMode::Complete && address == first.address;
+        let is_serving = files == RestoreMode::Complete && is_api_server_running();
+        let mut servers = others.clone();
+        if !is_same_node && !host::addresses()?.contains(&first.address) {
+            servers.push((first.name.clone(), api_server_address(first.address)));
+        }
+        // This host's own API server may be the one behind it.
+        if let Some(address) = virtual_address.filter(|_| !is_serving) {
+            servers.push((
+                format!("the node with the virtual IP {address}"),
+                api_server_address(address),
+            ));
+        }
+        ensure_stopped(&servers, &kept, &files)?;
+        check_address(address, is_same_node)?;
+        address
+    };
 
     let store = store_dir(root);
     output::line(format_args!(
@@ -176,13 +219,16 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
     for unit in CONTROL_PLANE_UNITS {
         stopped.push(PausedUnit::stop(unit)?);
     }
+    if is_rehearsal {
+        stopped.push(PausedUnit::stop("kubelet")?);
+    }
     let is_paused = arguments.replace
         && files == RestoreMode::Complete
         && manifests::pause_if_changed(|path| Some(&*kept.get(path.strip_prefix(root).ok()?)?.content))?;
     // After a failure from here on, they would start with half of the files.
     stopped.into_iter().for_each(PausedUnit::keep_stopped);
     let aside = format!("replaced-{}", retention::timestamp(now));
-    let mut moved = move_store_aside(&store, &aside)?;
+    let mut moved = host_state::move_store_aside(&store, &aside)?;
     if files == RestoreMode::Replace {
         for directory in [CONFIG_DIR, CLUSTER_DIR] {
             let directory = root.join(directory);
@@ -198,6 +244,11 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
     }
     let (unfinished, copy) = (store.join(PARTIAL_SNAPSHOT_FILE), store.join(RESTORE_FILE));
     fs::rename(&unfinished, &copy).with_context(|| format!("cannot write {}", copy.display()))?;
+    if is_rehearsal {
+        let s3_config = arguments.source.s3_config.as_deref();
+        return rehearse::start(&first.name, address, &arguments.rehearsal, s3_config)
+            .context("the rehearsal is unfinished, and this command can be run again");
+    }
     run_init(&first.name, address)?;
     for directory in moved {
         output::line(format_args!(
@@ -214,7 +265,7 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
             other += ", only if it is still a control plane node of this cluster";
         }
         output::line(format_args!(
-            "{other}: run `rm -r /var/lib/kube-apiserver` on that node before starting its API server; it will then rejoin"
+            "{other}: run `{SET_ASIDE_COMMAND}` on that node, unless you already have, before starting its API server; it will then rejoin"
         ));
     }
     finish(&contents, &files)
@@ -269,11 +320,13 @@ fn check_address(address: IpAddr, is_proven: bool) -> Result<()> {
 }
 
 /// Fails if another API server still serves the cluster, which would cause a split brain.
-fn ensure_peers_stopped(others: &[(String, String)], kept: &BTreeMap<PathBuf, BackupFile>) -> Result<()> {
+fn ensure_stopped(others: &[(String, String)], kept: &BTreeMap<PathBuf, BackupFile>, mode: &RestoreMode) -> Result<()> {
     let read = |name: &str| {
         let path = Path::new(CONFIG_DIR).join("pki").join(name);
+        // This host's files are newer than the backup's, unless they are those of another cluster.
         let present = fs::read(Path::new("/").join(&path)).ok();
         present
+            .filter(|_| *mode == RestoreMode::Complete)
             .or_else(|| kept.get(&path).map(|file| file.content.clone()))
             .with_context(|| path.display().to_string())
     };
@@ -290,11 +343,17 @@ fn ensure_peers_stopped(others: &[(String, String)], kept: &BTreeMap<PathBuf, Ba
         let response = runtime.block_on(servers.query(server));
         if response.is_ok_and(|reply| !reply.voters.is_empty()) {
             bail!(
-                "{other} is still serving the cluster and would keep running alongside the restored one; first run `systemctl stop kube-apiserver` and `rm -r /var/lib/kube-apiserver` on that node"
+                "{other} is still serving the cluster, so nothing was changed
+to test the backup, leave the cluster alone, and run this command with --rehearse on a spare host
+only to take the cluster down and roll it back, run `{SET_ASIDE_COMMAND}` on every other control plane node first"
             );
         }
     }
     Ok(())
+}
+
+fn is_api_server_running() -> bool {
+    host::run("systemctl", &["is-active", "--quiet", "kube-apiserver"]).is_ok()
 }
 
 fn store_dir(root: &Path) -> PathBuf {
@@ -344,24 +403,6 @@ fn write_snapshot(store: &Path, backup: &Path, arguments: &RestoreArguments, con
     written
 }
 
-/// Moves the store's data into a subdirectory, since the store may be on its own disk. Returns that directory if
-/// anything was moved.
-fn move_store_aside(store: &Path, name: &str) -> Result<Vec<PathBuf>> {
-    let directory = store.join(name);
-    let mut moved = Vec::new();
-    for part in STORE_PARTS
-        .iter()
-        .map(|part| store.join(part))
-        .filter(|part| part.exists())
-    {
-        let put = fs::create_dir_all(&directory)
-            .and_then(|()| fs::rename(&part, directory.join(part.file_name().unwrap_or_default())));
-        put.with_context(|| format!("cannot move {}", part.display()))?;
-        moved = vec![directory.clone()];
-    }
-    Ok(moved)
-}
-
 /// Writes a file from the backup, unless it exists.
 fn restore_file(root: &Path, file: &BackupFile) -> Result<()> {
     let path = root.join(&file.path);
@@ -388,6 +429,7 @@ fn run_init(name: &str, address: IpAddr) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::host_state::move_store_aside;
 
     #[test]
     fn overwriting_data_requires_replace() {

@@ -20,7 +20,7 @@ pub const SERVICE: &str = "keelson-backup.service";
 /// About half an hour in all.
 const RETRY_DELAY_SECONDS: [u64; 8] = [5, 15, 30, 60, 120, 300, 600, 600];
 /// Environment file with extra flags for the service.
-const ENV_FILE: &str = "/etc/kubernetes/keelson-backup.env";
+pub(super) const ENV_FILE: &str = "/etc/kubernetes/keelson-backup.env";
 const ARGS_VARIABLE: &str = "KEELSON_BACKUP_ARGS";
 /// A line in [`ENV_FILE`]. Backups contain that file but not the state of the timer.
 const DISABLED_MARK: &str = "# Disabled by `keelson backup disable`.\n";
@@ -182,9 +182,7 @@ pub(super) fn resume(taken: Timestamp) -> Result<String> {
             .remote?
             .map_or(job.folder.display().to_string(), |remote| remote.url.to_string());
         write_record(&own_record(&location, taken)?)?;
-        return Ok(format!(
-            "daily backups to {location} are on; if this restore is only a test, remove `backup` from its cluster configuration"
-        ));
+        return Ok(format!("daily backups to {location} are on"));
     }
     if !BACKUP_TIMER.is_enabled() && read_settings()?.is_none_or(|settings| settings.contains(DISABLED_MARK)) {
         let Some(mut record) = read_record()? else {
@@ -209,7 +207,7 @@ pub(super) fn resume(taken: Timestamp) -> Result<String> {
     }
     write_record(&record)?;
     Ok(format!(
-        "daily backups to {} are on{}; if this restore is only a test, run `keelson backup disable`",
+        "daily backups to {} are on{}",
         record.directory,
         record.problem.map(|problem| format!(": {problem}")).unwrap_or_default()
     ))

@@ -84,12 +84,19 @@ impl S3Client {
 
     /// The keys of all objects under `prefix`, at any depth.
     pub async fn keys_below(&self, prefix: &str) -> Result<Vec<String>> {
-        let key = |entry: Node<'_, '_>| {
+        let objects = self.objects_below(prefix).await?;
+        Ok(objects.into_iter().map(|(key, _)| key).collect())
+    }
+
+    /// The same, with their sizes.
+    pub(super) async fn objects_below(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
+        let object = |entry: Node<'_, '_>| {
             // A URL would resolve `..`, and so name an object outside the prefix.
             let is_inside = |key: &&str| key.starts_with(prefix) && !key.contains("..");
-            child_text(entry, "Key").filter(is_inside).map(String::from)
+            let key = child_text(entry, "Key").filter(is_inside)?;
+            Some((key.to_owned(), child_text(entry, "Size")?.parse().ok()?))
         };
-        self.list_entries(prefix, None, key).await
+        self.list_entries(prefix, None, object).await
     }
 
     async fn list_entries<T>(

@@ -73,6 +73,23 @@ impl S3Folder {
         Ok(backups)
     }
 
+    /// The paths and sizes of the files at any depth.
+    pub(super) fn files(&self) -> Result<Vec<(String, u64)>> {
+        let listed = block_on(self.client.objects_below(&self.url.prefix))?;
+        let objects = listed.with_context(|| format!("cannot list {}", self.url))?;
+        let relative = |(key, size): (String, u64)| Some((key.strip_prefix(&self.url.prefix)?.to_owned(), size));
+        Ok(objects.into_iter().filter_map(relative).collect())
+    }
+
+    pub(super) fn download_to(&self, name: &str, size: u64, file: &mut impl Write) -> Result<()> {
+        for start in (0..size).step_by(DOWNLOAD_CHUNK_BYTES as usize) {
+            let range = start..size.min(start + DOWNLOAD_CHUNK_BYTES);
+            let chunk = block_on(self.client.get(&self.url.key(name), range))?;
+            file.write_all(&chunk.with_context(|| format!("cannot download {}{name}", self.url))?)?;
+        }
+        Ok(())
+    }
+
     /// Uploads `file`, and only then deletes older backups so that `keep` remain.
     pub(super) fn upload(&self, file: &Path, name: &str, keep: Option<u16>) -> Result<()> {
         let Self { url, client, keep_all } = self;
@@ -125,10 +142,6 @@ pub(super) fn download(url: &str, config: &Path) -> Result<NamedTempFile> {
     }
     let directory = std::env::var_os("TMPDIR").unwrap_or(DOWNLOAD_DIR.into());
     let mut file = NamedTempFile::with_suffix_in(format!("-{name}"), directory)?;
-    for start in (0..size).step_by(DOWNLOAD_CHUNK_BYTES as usize) {
-        let range = start..size.min(start + DOWNLOAD_CHUNK_BYTES);
-        let chunk = block_on(folder.client.get(&folder.url.key(&name), range))?;
-        file.write_all(&chunk.with_context(|| format!("cannot download {}{name}", folder.url))?)?;
-    }
+    folder.download_to(&name, size, &mut file)?;
     Ok(file)
 }
