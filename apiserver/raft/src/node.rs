@@ -29,9 +29,8 @@ const PROPOSAL_REPLY_GRACE: Duration = Duration::from_secs(1);
 const FOREIGN_CLUSTER_TTL: Duration = Duration::from_secs(3);
 /// A member that has not completed a read for this long is not ready.
 const MAX_READ_AGE: Duration = Duration::from_millis(1800);
-const FOREIGN_CLUSTER_MESSAGE: &str = "another cluster has this server as a member: it lost its data and formed a new cluster; to rejoin the other cluster, stop this server, empty its data directory and start it with --raft-peers=<host:port of the other servers>";
-const REMOVED_MESSAGE: &str =
-    "this server was removed from the cluster; to rejoin, stop it, empty its data directory and start it again";
+const FOREIGN_CLUSTER_MESSAGE: &str = "another cluster has this server as a member: it lost its data and formed a new cluster; to rejoin the other cluster, move its data aside with `keelson member set-aside` and start it with --raft-peers=<host:port of the other servers>";
+const REMOVED_MESSAGE: &str = "this server was removed from the cluster; to rejoin, move its data aside with `keelson member set-aside` and start it again";
 
 pub(super) struct RaftNode {
     pub(super) id: u64,

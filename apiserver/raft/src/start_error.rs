@@ -47,7 +47,7 @@ impl StoreStartError {
         Some(match path.ends_with(super::restore::RESTORE_FILE) {
             true => "run `keelson restore` again",
             false => {
-                "check the disk; if other API servers are running, empty the data directory so that this one rejoins them, otherwise run `keelson restore` with a backup"
+                "check the disk; if `keelson member list` shows a leader, move the data aside with `keelson member set-aside` so that this server rejoins; otherwise see \"Disaster recovery\" in the manual"
             }
         })
     }

@@ -149,7 +149,7 @@ async fn members_join_and_leave() {
             let why = cluster.store(2).health().err()?;
             why.contains("was removed from the cluster").then_some(why)
         });
-        assert!(why.await.contains("empty its data directory"));
+        assert!(why.await.contains("move its data aside"));
         assert_eq!(cluster.voters(3).await, ["m1", "m3"]);
         cluster.kill(2).await;
         cluster.start(2, &[1], true).await;

@@ -219,9 +219,7 @@ impl Simulation {
                         machine.back_at = Some(determinism::now());
                     }
                 }
-                StartupStage::Refused(why)
-                    if machine.disk.has_bit_rot() && why.contains("empty the data directory") =>
-                {
+                StartupStage::Refused(why) if machine.disk.has_bit_rot() && why.contains("move the data aside") => {
                     tracing::info!(machine = number, why, "is emptied, as it says");
                     machine.terminate_process(&self.network, CrashKind::Killed);
                     machine.disk.wipe();

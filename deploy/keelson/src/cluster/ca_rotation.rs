@@ -33,7 +33,7 @@ pub async fn read(api: &ApiClient, key: &str) -> Result<Option<CaRotation>> {
     };
     let wrong = || {
         format!(
-            "Secret kube-system/{SECRET_NAME} was not written by `keelson pki rotate-ca` or is corrupt; delete it to start over"
+            "Secret kube-system/{SECRET_NAME} was not written by `keelson pki rotate-ca` or cannot be decrypted here; it may hold the only copy of the new CA, so run the command on another control plane node, and save the Secret before you delete it"
         )
     };
     let read = || {

@@ -152,7 +152,7 @@ pub async fn finish(api: &ApiClient, revision: &Revision, config: &ClusterConfig
             }
             StoredConfig::new(revision, digests).write(api).await?;
             if !is_new_cluster() {
-                output::line("warning: the cluster had lost its configuration, and may be empty; if you expected data, stop kube-apiserver and mount /var/lib/kube-apiserver, or run `keelson restore --replace`");
+                output::line("warning: the cluster had lost its configuration, and may be empty; if you expected data, stop kube-apiserver and mount /var/lib/kube-apiserver; only if that disk is lost, run `keelson restore --replace`");
             }
         }
         Ok(())

@@ -217,6 +217,9 @@ pub fn init(arguments: &InitArguments) -> Result<()> {
     }
     if has_moved {
         let _ = sync_node_list(&mut node_list)?;
+    }
+    // Otherwise, the nodes learn the new address from another API server.
+    if has_moved && node_list.count_control_planes() == 1 {
         for machine in node_list.others() {
             output::line(format_args!(
                 "{}: {OLD_ADDRESS_WARNING}; run {}",

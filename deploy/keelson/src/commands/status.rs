@@ -63,7 +63,8 @@ pub fn status() -> Result<()> {
             host.servers.is_empty(),
             "this host has a node's credentials, but {CONFIG_DIR}/kubelet.env lacks --hostname-override or --node-ip, so nothing was checked; restore the file, or run `keelson init` or `keelson join` again"
         );
-        output::line("this host is not part of a cluster; run `keelson init` or `keelson join`");
+        ensure!(!host.has_data, host.not_control_plane_message());
+        output::line("this host is not part of a cluster");
         output::line("to check the cluster of your kubeconfig, run `keelson why cluster`");
         return Ok(());
     };
@@ -71,7 +72,15 @@ pub fn status() -> Result<()> {
     problem_count += block_on(crate::node::api_servers::report_status())?;
     if machine.raft_id.is_some() {
         let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
-        problem_count += block_on(report_cluster(&mut node_list, &machine))?;
+        if node_list.is_empty() {
+            problem_count += 1;
+            output::line(format_args!(
+                "\n{}",
+                HostState::read(Path::new("/")).not_control_plane_message()
+            ));
+        } else {
+            problem_count += block_on(report_cluster(&mut node_list, &machine))?;
+        }
         problem_count += super::manifests::report_status();
     }
     problem_count += crate::node::agent::report_status();
@@ -195,7 +204,7 @@ async fn report_cluster(node_list: &mut NodeList, machine: &NodeDescription) -> 
         Ok(states) if states.is_empty() => {
             problem_count += 1;
             output::line(
-                "  this API server has no data and finds no cluster; check that /var/lib/kube-apiserver is mounted, start the other members, or run `keelson restore --replace`",
+                "  this API server has no data and finds no cluster; check that /var/lib/kube-apiserver is mounted, and start the other members; only if no member has data, restore a backup",
             );
         }
         Ok(states) => {

@@ -4,13 +4,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use tokio::time::Instant;
 
 use crate::cluster::load_balancing;
 use crate::node::maintenance::{self, Urgency};
 use crate::node::node_list::{NodeList, sync_node_list_or_warn};
-use crate::node::{CLUSTER_DIR, files, install, units};
+use crate::node::{files, install, units};
 use crate::system::{block_on, output};
 
 /// How long to wait for a node to take over the new address.
@@ -27,8 +27,7 @@ pub struct VirtualAddressArguments {
 /// Stores the address in the cluster and adds it to this node's API server certificate.
 pub fn virtual_address(arguments: &VirtualAddressArguments) -> Result<()> {
     let _lease = maintenance::begin("virtual-address", Urgency::Requested, maintenance::LEASE_TIMEOUT)?;
-    let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
-    ensure!(!node_list.is_empty(), "this host is not a control plane node");
+    let mut node_list = super::setup::load_node_list()?;
     sync_node_list_or_warn(&mut node_list)?;
     if let Some(address) = arguments.address {
         node_list.set_virtual_address(Some(address))?;

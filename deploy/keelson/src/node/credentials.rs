@@ -42,7 +42,7 @@ fn replay(directory: &Path) -> Result<Vec<String>> {
     let journal = directory.join(JOURNAL);
     let unreadable = || {
         format!(
-            "cannot read {}; remove it and run `keelson pki renew`",
+            "cannot read {}; move it out of that directory, and run `keelson pki renew`",
             journal.display()
         )
     };

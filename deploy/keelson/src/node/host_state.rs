@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::CLUSTER_DIR;
 use super::bundle::NodeDescription;
 use crate::config::arguments;
 use crate::pki::kubeconfig;
@@ -17,6 +18,9 @@ pub const STORE_DIR: &str = "/var/lib/kube-apiserver";
 pub const STORE_PARTS: [&str; 3] = ["raft", "snap", "state"];
 /// The snapshot in the data directory that kube-apiserver loads at its next start.
 pub const RESTORE_FILE: &str = "restore";
+
+/// It does not suggest `keelson init`, because this may be a workstation.
+pub const NOT_A_NODE: &str = "this host is not part of a cluster; run this command on a control plane node";
 
 /// Gives a file in the data directory to kube-apiserver's user. systemd changes the owner of the contents only if that
 /// of the directory is wrong.
@@ -82,14 +86,25 @@ impl HostState {
     /// The error message for a command that needs a control plane node.
     pub fn not_control_plane_message(&self) -> String {
         match (&self.machine, self.servers.first()) {
-            (Some(machine), Some(server)) if !self.has_authority => {
+            (Some(machine), _) if self.has_authority => format!(
+                "this host is the control plane node {}, but {CLUSTER_DIR} is missing or empty; check that its disk is mounted; if it is lost, `keelson pki renew` creates it again",
+                machine.name
+            ),
+            (Some(machine), _) if machine.raft_id.is_some() => format!(
+                "this host is the control plane node {}, but /etc/kubernetes/pki/ca.key is missing; copy it from another control plane node or a backup",
+                machine.name
+            ),
+            (Some(machine), Some(server)) => {
                 format!(
                     "this host is the worker node {}; run this command on a control plane node, such as {}",
                     machine.name,
                     server.ip()
                 )
             }
-            _ => "this host is not part of a cluster; create one with `keelson init`".to_owned(),
+            _ if self.has_data || self.has_authority => {
+                "this host has a cluster's keys or data, but /etc/kubernetes/kubelet.env names no node; restore that file".to_owned()
+            }
+            _ => NOT_A_NODE.to_owned(),
         }
     }
 
@@ -101,12 +116,12 @@ impl HostState {
     pub fn init_mode(self, name: &str, address: IpAddr) -> Result<InitMode> {
         ensure!(
             self.has_encryption_key || !self.has_data,
-            "/var/lib/kube-apiserver holds the data of a cluster whose keys are missing; restore /etc/kubernetes/pki from a backup, or remove /var/lib/kube-apiserver to create a new cluster"
+            "/var/lib/kube-apiserver holds the data of a cluster whose keys are missing; restore /etc/kubernetes/pki from a backup, or, to create a new cluster, move that data away with `keelson member set-aside`"
         );
         if !self.has_authority {
             if let (Some(machine), Some(server)) = (&self.machine, self.servers.first()) {
                 bail!(
-                    "this host is already {}, a worker node of the cluster at {}; run `keelson reset` first",
+                    "this host is already {}, a worker node of the cluster at {}; to change its address, run `keelson join` again; only to take it out of that cluster, run `keelson reset`",
                     machine.name,
                     server.ip()
                 );
@@ -194,6 +209,28 @@ mod tests {
     }
 
     #[test]
+    fn host_without_a_node_list_is_never_told_to_initialize() {
+        let node = |raft_id| Some(NodeDescription::new("one", [10, 0, 0, 1].into(), raft_id));
+        for (machine, has_authority, has_data, expected) in [
+            (node(Some(1)), true, true, "check that its disk is mounted"),
+            (node(Some(1)), false, true, "ca.key is missing"),
+            (node(None), false, false, "is the worker node one"),
+            (None, false, true, "restore that file"),
+            (None, false, false, "run this command on a control plane node"),
+        ] {
+            let state = HostState {
+                machine,
+                has_authority,
+                has_data,
+                servers: vec![([10, 0, 0, 9], 6443).into()],
+                ..HostState::default()
+            };
+            let message = state.not_control_plane_message();
+            assert!(message.contains(expected) && !message.contains("init"), "{message}");
+        }
+    }
+
+    #[test]
     fn existing_keys_are_reused_and_never_replaced() {
         let env = |server| {
             [
@@ -231,7 +268,7 @@ mod tests {
             (
                 &worker,
                 "one",
-                "a worker node of the cluster at 10.0.0.9; run `keelson reset`",
+                "a worker node of the cluster at 10.0.0.9; to change its address",
             ),
             (&[DATA], "one", "keys are missing"),
             (&[KEYS[0], DATA], "one", "keys are missing"),

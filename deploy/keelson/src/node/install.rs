@@ -130,7 +130,7 @@ fn check_encryption_key(bundle: &JoinBundle, root: &Path) -> Result<()> {
     let present = fs::read(root.join("etc/kubernetes/pki/encryption.key")).unwrap_or_default();
     ensure!(
         present.is_empty() || &present == new || !host_state::has_data(root),
-        "/var/lib/kube-apiserver holds the data of another cluster, and this host may have the only key to it; back up /etc/kubernetes/pki, then remove /var/lib/kube-apiserver"
+        "/var/lib/kube-apiserver holds the data of another cluster, and this host may have the only key to it; if that cluster is no longer in use, back up /etc/kubernetes/pki, then run `keelson member set-aside`"
     );
     Ok(())
 }

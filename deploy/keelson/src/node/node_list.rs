@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
+use super::CLUSTER_DIR;
 use super::bundle::{JoinBundle, NodeDescription};
 use crate::cluster::api::ApiClient;
 use crate::cluster::nodes::ClusterNode;
@@ -176,7 +177,7 @@ impl NodeList {
             let present = fs::read_to_string(&path).unwrap_or_default();
             ensure!(
                 present.is_empty() || present == *text,
-                "{} belongs to another cluster; run `keelson reset` first",
+                "{} belongs to another cluster; check that the right disk is mounted; otherwise move {CLUSTER_DIR} away, and run the command again",
                 path.display()
             );
             pki::write_private(&path, text.as_bytes())?;

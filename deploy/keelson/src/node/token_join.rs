@@ -197,12 +197,12 @@ fn check_cluster(found: &HostState, authority: &str, control_plane: bool) -> Res
     let same = certificates(&present).any(|(_, own)| Some(&own) == wanted.as_ref());
     ensure!(
         same,
-        "this host is node {} of another cluster; run `keelson reset` first",
+        "this host is node {} of another cluster, or has missed a CA rotation; check that it is the right host; `keelson reset` deletes its keys and datastore, and lets it join",
         own.name
     );
     ensure!(
         control_plane || own.raft_id.is_none(),
-        "this host is the control plane node {}; add --control-plane, or run `keelson reset` first",
+        "this host is the control plane node {}; add --control-plane; only to make it a worker, remove it from the cluster and run `keelson reset` first",
         own.name
     );
     Ok(())

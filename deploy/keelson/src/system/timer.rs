@@ -49,7 +49,8 @@ pub fn install_units<const N: usize>(units: [(&str, &str); N]) -> Result<()> {
         let path = Path::new(LOCAL_UNIT_DIR).join(name);
         if !Path::new(PACKAGE_UNIT_DIR).join(name).exists() {
             let program = KEELSON_PATHS.iter().find(|program| Path::new(program).is_file());
-            let program = program.context("this host is not part of a cluster; create one with `keelson init`")?;
+            let program = program
+                .context("this host is not part of a cluster: keelson is in neither /usr/bin nor /usr/local/bin")?;
             fs::write(&path, text.replace(KEELSON_PATHS[0], program))
                 .with_context(|| format!("cannot write {}", path.display()))?;
         } else if fs::read_to_string(&path).is_ok_and(|text| text.contains(KEELSON_PATHS[1])) {

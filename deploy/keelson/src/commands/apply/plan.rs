@@ -55,12 +55,12 @@ pub fn plan(hosts: &[Host], facts: &[HostFacts], releases: &[WantedRelease]) -> 
             let is_foreign = !found.cas.is_empty() && found.cas.is_disjoint(&facts[leader].cas);
             ensure!(
                 !is_foreign,
-                "{name} and {first} belong to different clusters; run `keelson reset` on the one that should move"
+                "{name} and {first} belong to different clusters; check their addresses in the file; to move a host to the other cluster, remove it from its own and run `keelson reset` on it"
             );
         } else {
             ensure!(
                 (found.name.is_none() && found.cas.is_empty()) || (index == leader && found.was_interrupted_in("init")),
-                "{name} belongs to a cluster, but no listed control plane host does; list one that does, restore a backup, or run `keelson reset` on {name}"
+                "{name} belongs to a cluster, but no listed control plane host does; list one that does, or check that its /etc/kubernetes is intact; if all are lost, restore a backup; only to give up that cluster, run `keelson reset` on {name}"
             );
         }
         let release = releases.get(index);
@@ -89,17 +89,32 @@ pub fn plan(hosts: &[Host], facts: &[HostFacts], releases: &[WantedRelease]) -> 
 
 fn check_identity(host: &Host, found: &HostFacts) -> Result<()> {
     let Some(name) = &found.name else { return Ok(()) };
-    let present = match found.address {
-        _ if *name != host.name => format!("the node {name}"),
-        Some(address) if address != host.address => format!("a node with the address {address}"),
-        _ if found.is_control_plane == host.is_control_plane() => return Ok(()),
-        _ if found.is_control_plane => "a control plane node".to_owned(),
-        _ => "a worker".to_owned(),
+    let listed = &host.name;
+    ensure!(
+        name == listed,
+        "{listed} is already the node {name}; correct its name or address in the file"
+    );
+    if let Some(address) = found.address.filter(|address| *address != host.address) {
+        let command = if found.is_control_plane {
+            "`keelson init` or `keelson join`, whichever set it up,"
+        } else {
+            "`keelson join`"
+        };
+        bail!(
+            "{listed} is already a node with the address {address}; if that has changed, run {command} on it again with --address {}, which keeps its data; otherwise correct the file",
+            host.address
+        );
+    }
+    let role = if found.is_control_plane {
+        "a control plane node"
+    } else {
+        "a worker"
     };
-    bail!(
-        "{} is already {present}; correct the file, or remove the node and run `keelson reset` on it",
-        host.name
-    )
+    ensure!(
+        found.is_control_plane == host.is_control_plane(),
+        "{listed} is already {role}; correct the file; a role changes only by removing the node and joining it again"
+    );
+    Ok(())
 }
 
 fn is_outdated(host: &Host, found: &HostFacts, release: &WantedRelease) -> Result<bool> {
@@ -195,7 +210,7 @@ mod tests {
             (["SERVER x", "", ""], "a is already the node x"),
             (
                 ["SERVER a,address 10.0.0.9", "", ""],
-                "a is already a node with the address 10.0.0.9",
+                "a is already a node with the address 10.0.0.9; if that has changed, run `keelson init`",
             ),
             (
                 ["SERVER a,installed deb keelson 1", "", ""],

@@ -97,10 +97,7 @@ pub fn setting(flag: &str) -> Option<String> {
 
 pub fn enable(arguments: &EnableArguments) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
-    ensure!(
-        node::this_node().is_some(),
-        "this host is not part of a cluster; create one with `keelson init`"
-    );
+    ensure!(node::this_node().is_some(), node::host_state::NOT_A_NODE);
     if configured::job()?.is_some() {
         ensure!(
             arguments.service_flags()?.is_empty(),

@@ -20,6 +20,7 @@ use super::{files, retention, schedule};
 use crate::cluster::api::{self, ApiClient};
 use crate::cluster::nodes;
 use crate::config::backup::DEFAULT_BACKUP_DIR;
+use crate::node::host_state::HostState;
 use crate::node::{ADMIN_KUBECONFIG, NodeList};
 use crate::system::retry::retry_for;
 use crate::system::{block_on, output};
@@ -209,9 +210,13 @@ fn write(path: &Path, passphrase: Option<&Passphrase>, kubeconfig: Option<&Path>
 /// This control plane node's node list and its own name.
 pub(super) fn load_local_control_plane() -> Result<(NodeList, String)> {
     let node_list = NodeList::load(&Path::new("/").join(files::CLUSTER_DIR))?;
-    let first = node_list.local_node().context(
-        "this host is not a control plane node; run the backup on one, or use --kubeconfig to back up only the API objects",
-    )?;
+    let first = node_list.local_node().with_context(|| {
+        let host = HostState::read(Path::new("/"));
+        if host.has_authority {
+            return host.not_control_plane_message();
+        }
+        "this host is not a control plane node; run the backup on one, or use --kubeconfig to back up only the API objects".to_owned()
+    })?;
     Ok((node_list, first.name))
 }
 

@@ -60,7 +60,7 @@ impl ManifestState {
         match std::fs::read(STATE_FILE) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
             content => serde_json::from_slice(&content.context(STATE_FILE)?)
-                .with_context(|| format!("{STATE_FILE} is corrupt; delete it to rebuild it from the folder")),
+                .with_context(|| format!("{STATE_FILE} is corrupt; move it away to have it rebuilt from the folder")),
         }
     }
 

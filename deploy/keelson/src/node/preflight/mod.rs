@@ -192,7 +192,7 @@ fn check_ports(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> 
     let taken = needed.filter_map(|(port, daemon, _)| {
         let holder = facts.listeners.iter().find(|l| l.port == *port && l.is_tcp)?;
         if holder.program.as_deref() == Some(*daemon) {
-            let remedy = "run `keelson reset` first";
+            let remedy = "find what started it, such as another Kubernetes or `keelson local up`";
             return Some(Fatal(format!(
                 "{daemon} is already running, so this host is already in a cluster; {remedy}"
             )));

@@ -55,7 +55,7 @@ pub(super) fn check(inventory: &Inventory, report: &mut Report) -> Result<Cluste
     for crd in definitions.iter().filter(|crd| objects::custom_resource(crd).is_none()) {
         report.error(
             crd.name(),
-            "its objects cannot be read; serve one of its versions, or delete it",
+            "its objects cannot be read; serve one of its versions, or delete it if its objects are no longer needed",
         );
     }
     for collection in snapshot
