@@ -107,7 +107,10 @@ FULL: dict[str, Part] = {
     "seeds-simulation": Part(SIMULATIONS, new_seed=True, env={"KEELSON_CASES": "200", "SIMULATION_MINUTES": "10"}),
     "upgrade": Part(
         UPGRADE,
-        ("debian-host", "old-kubectl", "release-2812775", "release-65358c8", "release-f2230b6", "release-d361a4c"),
+        (
+            *("debian-host", "old-kubectl"),
+            *("release-2812775", "release-65358c8", "release-f2230b6", "release-d361a4c", "release-5f10baa"),
+        ),
         ignored=True,
     ),
     "migration": Part(
@@ -119,7 +122,7 @@ FULL: dict[str, Part] = {
     ),
     "lifecycle": Part(
         LIFECYCLE,
-        ("debian-host", "old-kubectl", "manual-software", "age", "s3-client", "s3-server", "release-d361a4c"),
+        ("debian-host", "old-kubectl", "manual-software", "age", "s3-client", "s3-server", "release-5f10baa"),
         new_seed=True,
         optimized=True,
     ),
@@ -128,7 +131,7 @@ FULL: dict[str, Part] = {
         PLATFORMS,
         (
             *("debian-host", "debian-13-host", "debian-selinux-vm", "debian-arm64-vm"),
-            *("arm64-toolchain", "containerd-2", "old-kubectl", "release-d361a4c"),
+            *("arm64-toolchain", "containerd-2", "old-kubectl", "release-5f10baa"),
         ),
         packages="platforms",
         ignored=True,
@@ -182,7 +185,9 @@ SKIPPABLE: dict[str, str] = {
     "kubeadm-operator": MIGRATION,
     "kubernetes": "binary(=differential)",
     "libfaketime": f"{CHAOS} | ({SYSTEMD})",
-    "manual-software": any_of("binary(=systemd) & test(/^(manual::(tasks|tutorial)|migration|rehearsal)::/)", LIFECYCLE),
+    "manual-software": any_of(
+        "binary(=systemd) & test(/^(manual::(tasks|tutorial)|migration|rehearsal)::/)", LIFECYCLE
+    ),
     "nginx": NGINX_COMPARISON,
     "oauth2-proxy": "test(/^applications::oauth2_/)",
     "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, MIGRATION, LIFECYCLE, KERNEL, PLATFORMS),
@@ -195,7 +200,8 @@ SKIPPABLE: dict[str, str] = {
     "python-clients": "test(=clients_work_unchanged) | test(=k9s_works_unchanged)",
     "release-2812775": "test(release_2812775_)",
     "release-65358c8": "test(release_65358c8_)",
-    "release-d361a4c": any_of(UPGRADE, LIFECYCLE, f"{PLATFORMS} & test(::previous_release_)"),
+    "release-d361a4c": f"({UPGRADE}) - test(release_5f10baa_)",
+    "release-5f10baa": any_of(UPGRADE, LIFECYCLE, f"{PLATFORMS} & test(::previous_release_)"),
     "release-f2230b6": "test(release_f2230b6_)",
     "s3-client": any_of("binary(=systemd) & test(/^(rehearsal|volume_backup)::/)", LIFECYCLE),
     "s3-server": any_of(

@@ -20,6 +20,7 @@ RELEASES = (
     "65358c82e5ee37ff2d496fd3601121ab449587fb",
     "f2230b6b4f4cedd3e6393196dd1aa83c56b9f0c2",
     "d361a4c91cc5953e989194e7eaac09bd90c98d09",
+    "5f10baa5fee91a18e6834ba2625c4bd8bf4bafd1",
 )
 UPSTREAM_MODULE = "integration-tests/upstream"
 IMAGES = "integration-tests/tests/systemd/images"

@@ -12,7 +12,7 @@ use crate::{ADDRESS, DAEMONS, TIMEOUT, kubectl};
 
 const NODES: [(&str, &str); 3] = [("one", ADDRESS), ("two", "192.0.2.2"), ("three", "192.0.2.3")];
 
-/// What the release accepted, and upstream 1.37 does not.
+/// What earlier releases accepted, and upstream 1.37 does not.
 fn legacy_objects() -> Value {
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["configmaps"]});
     let mutation = json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": "Object{data: {'by': 'policy'}}"}});
@@ -28,7 +28,7 @@ fn legacy_objects() -> Value {
 
 #[test]
 #[ignore = "needs a build of the release; make test-full PART=upgrade"]
-fn release_d361a4c_with_three_control_planes_upgrades_and_rolls_back() {
+fn release_5f10baa_with_three_control_planes_upgrades_and_rolls_back() {
     let directory = stage(&testing::tool(PREVIOUS_MINOR));
     let hosts = ["mix1", "mix2", "mix3"].map(|label| Machine::boot(label, &[(directory.path(), "/keelson")]));
     let first = &hosts[0];

@@ -9,8 +9,9 @@ use crate::packages::host;
 use crate::traffic::{self, ClientTraffic};
 use crate::{ADDRESS, DAEMONS, SECOND, build_dir, copy_kubectl, kubectl, wait_until_active};
 
-/// The control plane of an older release is upgraded through this one.
-pub const PREVIOUS_MINOR: &str = "release-d361a4c";
+pub const PREVIOUS_MINOR: &str = "release-5f10baa";
+/// The releases from 0.2.0 on. A control plane is upgraded through each of them.
+const MINOR_RELEASES: [&str; 2] = ["release-d361a4c", PREVIOUS_MINOR];
 /// Lists objects that are stored by the release and read by both versions.
 const LIST_STORED_OBJECTS: &str =
     "get secrets,configmaps,deployments,services,customresourcedefinitions,serviceaccounts -A -o name";
@@ -79,7 +80,19 @@ fn release_f2230b6_upgrades_and_rolls_back() {
 #[test]
 #[ignore = "needs a build of the release; make test-full PART=upgrade"]
 fn release_d361a4c_upgrades_and_rolls_back() {
+    upgrade_and_roll_back(&testing::tool("release-d361a4c"));
+}
+
+#[test]
+#[ignore = "needs a build of the release; make test-full PART=upgrade"]
+fn release_5f10baa_upgrades_and_rolls_back() {
     upgrade_and_roll_back(&testing::tool(PREVIOUS_MINOR));
+}
+
+/// The releases between this one and the current version.
+fn later_releases(release: &Path) -> &'static [&'static str] {
+    let position = MINOR_RELEASES.iter().position(|name| release.ends_with(name));
+    &MINOR_RELEASES[position.map_or(0, |position| position + 1)..]
 }
 
 /// The directory that the hosts see as `/keelson`.
@@ -91,7 +104,9 @@ pub fn stage(release: &Path) -> tempfile::TempDir {
         directory_of
     };
     copy_stripped(release, &directory_of("old"));
-    copy_stripped(&testing::tool(PREVIOUS_MINOR), &directory_of("previous"));
+    for name in later_releases(release) {
+        copy_stripped(&testing::tool(name), &directory_of(name));
+    }
     copy_stripped(&build_dir(), &directory_of("new"));
     copy_kubectl(directory.path());
     traffic::copy_sample(directory.path());
@@ -151,9 +166,11 @@ fn upgrade_and_roll_back(release: &Path) {
         }
         one.sh("/keelson/new/keelson upgrade /keelson/new 2>&1 | grep 'cannot skip a minor version'");
         let components = DAEMONS[..3].join(" --component ");
-        one.sh(&format!(
-            "/keelson/previous/keelson upgrade /keelson/previous --component {components}"
-        ));
+        for name in later_releases(release) {
+            one.sh(&format!(
+                "/keelson/{name}/keelson upgrade /keelson/{name} --component {components}"
+            ));
+        }
     }
 
     // The first release has no gateway.
@@ -162,10 +179,9 @@ fn upgrade_and_roll_back(release: &Path) {
         for daemon in daemons {
             eprintln!("--- {daemon} of {name}, there, back, and there to stay");
             let upgrade = format!("/keelson/new/keelson upgrade /keelson/new --component {daemon}");
-            let before = if DAEMONS[..3].contains(daemon) {
-                "previous"
-            } else {
-                "old"
+            let before = match later_releases(release).last() {
+                Some(name) if DAEMONS[..3].contains(daemon) => *name,
+                _ => "old",
             };
             for (line, directory) in [
                 (upgrade.as_str(), "new"),
@@ -183,11 +199,14 @@ fn upgrade_and_roll_back(release: &Path) {
 
     eprintln!("--- the upgrade adds the bootstrap guard, and leaves the DRA check to the administrator");
     one.sh("grep ^KEELSON_BOOTSTRAP_ON_REQUEST= /etc/kubernetes/kube-apiserver.env");
-    one.sh("keelson status | grep enforce-dra-authorization");
-    kubectl(
-        &one,
-        "annotate namespace kube-system keelson.dev/enforce-dra-authorization=true",
-    );
+    // Clusters that were created with 0.3.0 or later have it on.
+    if !release.ends_with(PREVIOUS_MINOR) {
+        one.sh("keelson status | grep enforce-dra-authorization");
+        kubectl(
+            &one,
+            "annotate namespace kube-system keelson.dev/enforce-dra-authorization=true",
+        );
+    }
     one.sh("! keelson status | grep enforce-dra-authorization");
 
     eprintln!("--- the cluster gets a configuration that describes it, and follows a change");

@@ -80,7 +80,7 @@ fn pack_release(builds: &MarkedBuilds) {
             .envs([("SOURCE_DATE_EPOCH", "0"), ("COMPRESSION", "-Znone")])
             .arg(testing::tool(PREVIOUS_MINOR))
             .arg(builds.directory.path().join(BUILDS[0]))
-            .arg("0.2.0"),
+            .arg("0.3.0"),
     );
 }
 

@@ -174,7 +174,7 @@ impl Run {
             if self.fleet.build == 0 {
                 run(
                     machine,
-                    "/proc/$(systemctl show --value -p MainPID kubelet)/exe --version | grep -F 0.2.0",
+                    "/proc/$(systemctl show --value -p MainPID kubelet)/exe --version | grep -F 0.3.0",
                 );
             } else {
                 check_daemons(
