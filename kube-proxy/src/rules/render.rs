@@ -280,20 +280,35 @@ const BASE_CHAINS: &[(&str, &str, &[&str])] = &[
         "type nat hook postrouting priority 100;",
         &[
             // Clear the mark: tunnel packets inherit the inner packet's mark and must not be masqueraded again.
-            "meta mark & MARK == MARK meta mark set meta mark ^ MARK masquerade fully-random",
-            "ct status & dnat == dnat IP saddr . IP daddr @hairpin masquerade fully-random",
-            "ct status & dnat == dnat fib saddr type local masquerade fully-random",
-            "ct status & dnat == dnat IP saddr != @pod-network ct original IP daddr @cluster-ips masquerade fully-random",
+            "meta mark & MARK == MARK meta mark set meta mark ^ MARK goto use-node-address",
+            "ct status & dnat == dnat IP saddr . IP daddr @hairpin goto use-node-address",
+            "ct status & dnat == dnat fib saddr type local goto use-node-address",
+            "ct status & dnat == dnat IP saddr != @pod-network ct original IP daddr @cluster-ips goto use-node-address",
         ],
     ),
+    // Before the `portmap` plugin's chain.
+    ("nat-host-ports", "type nat hook postrouting priority 99;", &[]),
+    ("use-node-address", "", &[]),
     ("restrict-postrouting", "type filter hook postrouting priority 0;", &[]),
 ];
 
 /// (chain, rule), appended to the base chains.
-const POD_NETWORK_RULES: [(&str, &str); 5] = [
+const POD_NETWORK_RULES: [(&str, &str); 8] = [
+    // All masquerading goes through this chain. Left alone, the kernel maps a port below 1024 to another one, and
+    // servers such as NFS take that for root on the node. The node's own NFS mounts through a Service need such a port.
+    (
+        "use-node-address",
+        "meta l4proto { tcp, udp, sctp } fib saddr type != local masquerade to :1024-65535 fully-random",
+    ),
+    ("use-node-address", "masquerade fully-random"),
     (
         "nat-postrouting",
-        "IP saddr @local-pods IP daddr != @pod-network fib daddr type != local masquerade fully-random",
+        "IP saddr @local-pods IP daddr != @pod-network fib daddr type != local goto use-node-address",
+    ),
+    // With this mark, `portmap` would masquerade a pod that connects to a host port of its own node.
+    (
+        "nat-host-ports",
+        "meta mark & 0x2000 == 0x2000 ct status & dnat == dnat IP saddr @pod-network IP daddr @local-pods th sport < 1024 goto use-node-address",
     ),
     // Otherwise any host on the link could pose as a pod, and a missing route would send plain text to the router.
     (

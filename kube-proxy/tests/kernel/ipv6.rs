@@ -141,6 +141,9 @@ fn pod_egress_is_masqueraded() {
     net.apply(json!({}), &[]);
     net.client.serve_tcp("[::]:9000", "outside");
     assert_eq!(net.pods[0].ask("[fd00:2::9]:9000").unwrap().1, ip("fd00:2::1"));
+    for source in net.pods[0].privileged_sources("[fd00:2::9]:2049", &net.client, 2049) {
+        assert!(source.port() >= 1024, "{source}");
+    }
     assert_eq!(net.pods[0].ask(&format!("[{POD_B}]:8080")).unwrap().1, ip(POD_A));
 }
 

@@ -225,6 +225,48 @@ fn pod_egress_is_masqueraded() {
 }
 
 #[test]
+fn only_the_node_itself_gets_its_address_with_a_privileged_port() {
+    let net = RulesTestNetwork::new();
+    let ports = json!([{"name": "http", "port": 80, "nodePort": 30080},
+        {"name": "dns", "port": 80, "nodePort": 30080, "protocol": "UDP"}]);
+    let service = web(json!({"ports": ports, "externalIPs": ["198.51.100.1"]}));
+    // What `portmap` does for host port 2049.
+    net.node.sh(
+        "nft 'add table ip portmap; add chain ip portmap in { type nat hook prerouting priority -100; }; \
+         add chain ip portmap out { type nat hook postrouting priority 100; }; \
+         add rule ip portmap in ip daddr 192.0.2.1 th dport 2049 meta mark set 0x2000 dnat to 10.244.1.3; \
+         add rule ip portmap out meta mark 0x2000 masquerade'",
+    );
+    let outside = (&net.client, "192.0.2.9", "192.0.2.1");
+    let in_pod = (&net.pods[1], "10.244.1.3", "10.244.1.1");
+    let mut privileged = Vec::new();
+    for (path, client, to, (server, endpoint, node_address)) in [
+        ("egress", &net.pods[0], "192.0.2.9:2049", outside),
+        ("cluster IP", &net.pods[0], "10.96.0.7:80", outside),
+        ("node port", &net.pods[0], "192.0.2.1:30080", outside),
+        ("external IP", &net.pods[0], "198.51.100.1:80", outside),
+        ("hairpin", &net.pods[1], "10.96.0.7:80", in_pod),
+        ("host port", &net.pods[0], "192.0.2.1:2049", in_pod),
+        ("other host to node port", &net.client, "192.0.2.1:30080", in_pod),
+        ("other host to cluster IP", &net.client, "10.96.0.7:80", in_pod),
+        ("node to cluster IP", &net.node, "10.96.0.7:80", outside),
+        ("node to external IP", &net.node, "198.51.100.1:80", outside),
+    ] {
+        let mut slice = EndpointSlice::clone(&endpoints(&[endpoint]));
+        for port in slice.ports.iter_mut().flatten() {
+            port.port = Some(2049);
+        }
+        net.apply(std::slice::from_ref(&service), &[Arc::new(slice)]);
+        let sources = client.privileged_sources(to, server, 2049);
+        assert_eq!(sources.map(|source| source.ip()), [ip(node_address); 2], "{path}");
+        let [tcp, udp] = sources.map(|source| source.port() < 1024);
+        assert_eq!(tcp, udp, "{path}");
+        privileged.extend(tcp.then_some(path));
+    }
+    assert_eq!(privileged, ["node to cluster IP", "node to external IP"]);
+}
+
+#[test]
 fn service_without_endpoints_rejects_immediately() {
     let net = RulesTestNetwork::new();
     net.apply(&[web(json!({}))], &[endpoints(&[])]);

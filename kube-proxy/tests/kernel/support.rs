@@ -3,10 +3,12 @@
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
+use socket2::{Domain, Socket, Type};
 
 type NetnsTask = Box<dyn FnOnce() + Send>;
 
@@ -111,6 +113,27 @@ impl NetnsHost {
             let mut stream = TcpStream::connect_timeout(&to, Duration::from_secs(2)).map_err(|e| e.kind())?;
             read_greeting(&mut stream).map_err(|e| e.kind())
         })
+    }
+
+    /// Connects from a privileged port to `to`, which must lead to `port` of `server`. Returns the source that the
+    /// server sees, for TCP and for UDP.
+    pub fn privileged_sources(&self, to: &str, server: &NetnsHost, port: u16) -> [SocketAddr; 2] {
+        let to: SocketAddr = to.parse().unwrap();
+        let any: IpAddr = if to.is_ipv4() { "0.0.0.0" } else { "::" }.parse().unwrap();
+        let (tcp, udp) = server.run(move || (TcpListener::bind((any, port)), UdpSocket::bind((any, port))));
+        // A port of its own, because earlier connections are still tracked.
+        static NEXT_PORT: AtomicU16 = AtomicU16::new(700);
+        let from = SocketAddr::new(any, NEXT_PORT.fetch_add(1, Ordering::Relaxed));
+        let _connection = self.run(move || {
+            let socket = Socket::new(Domain::for_address(to), Type::STREAM, None).unwrap();
+            socket.bind(&from.into()).unwrap();
+            socket.connect_timeout(&to.into(), Duration::from_secs(5)).unwrap();
+            UdpSocket::bind(from).unwrap().send_to(b"?", to).unwrap();
+            socket
+        });
+        let udp = udp.unwrap();
+        udp.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        [tcp.unwrap().accept().unwrap().1, udp.recv_from(&mut [0]).unwrap().1]
     }
 
     /// A socket that sends to one address, always from the same port.
