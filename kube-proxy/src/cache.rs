@@ -47,7 +47,7 @@ pub struct SyncSignals {
     pub triggers: Mutex<Vec<jiff::Timestamp>>,
     /// Like `nodes`, for the network policy loop.
     pub policies: Notify,
-    /// Nodes or endpoints have changed, and with them the probes.
+    /// Nodes, Services or endpoints have changed, and with them the probes.
     pub peers: Notify,
     /// The nodes that do not answer probes.
     pub unreachable: watch::Sender<UnreachableNodes>,
@@ -55,6 +55,8 @@ pub struct SyncSignals {
     pub snapshot: Notify,
     /// The API VIP and, while it is ready, the local API server behind it.
     pub api: Mutex<Option<(SocketAddr, SocketAddr)>>,
+    /// The API VIP, also on nodes without an API server.
+    pub api_address: Mutex<Option<IpAddr>>,
 }
 
 /// Informer caches, shared between clones.
@@ -84,6 +86,7 @@ impl ProxyCaches {
                 woken.changes.lock().has_services = true;
                 counted.service_changes.inc();
                 counted.record_sync_queued();
+                woken.peers.notify_one();
                 woken.rules.notify_one();
                 woken.snapshot.notify_one();
             })
@@ -182,6 +185,11 @@ impl ProxyCaches {
             .map_or_else(|| self.nodes.list(), |saved| saved.nodes.values().cloned().collect())
     }
 
+    /// The InternalIP addresses of all nodes.
+    pub(crate) fn node_addresses(&self) -> Vec<IpAddr> {
+        self.all_nodes().iter().flat_map(|node| internal_ips(node)).collect()
+    }
+
     /// All other nodes with their usable pod CIDRs, and why the rest is ignored. In a conflict, the older node wins.
     pub(crate) fn other_nodes(&self, config: &Config, own_cidrs: &[IpNet]) -> (Vec<NodeNetworkInfo>, Vec<String>) {
         let mut nodes = self.all_nodes();
@@ -241,14 +249,18 @@ pub(crate) struct NodeNetworkInfo {
     pub wireguard_key: Option<PublicKey>,
 }
 
-/// Skips values that do not parse.
-pub(crate) fn node_network_info(node: &Node) -> NodeNetworkInfo {
+fn internal_ips(node: &Node) -> impl Iterator<Item = IpAddr> {
     let internal = node
         .status
         .iter()
         .flat_map(|s| s.addresses.iter().flatten())
         .filter(|a| a.type_ == "InternalIP");
-    let mut addresses: Vec<IpAddr> = internal.filter_map(|a| a.address.parse().ok()).collect();
+    internal.filter_map(|a| a.address.parse().ok())
+}
+
+/// Skips values that do not parse.
+pub(crate) fn node_network_info(node: &Node) -> NodeNetworkInfo {
+    let mut addresses: Vec<IpAddr> = internal_ips(node).collect();
     addresses.dedup();
     let spec = node.spec.as_ref();
     let cidrs = spec.and_then(|s| s.pod_cidrs.as_deref()).unwrap_or_default();

@@ -41,16 +41,27 @@ impl RejectionReporter {
         effect: &str,
         counted: &str,
     ) {
+        self.report_with(rejected, cache, |rejection| {
+            (rejection.reason(), format!("{effect}: {}", rejection.describe(counted)))
+        });
+    }
+
+    /// As [`Self::report`], for any cause. `describe` returns the event's reason and message.
+    pub(crate) fn report_with<K: Object, C>(
+        &mut self,
+        rejected: &BTreeMap<ObjectKey, C>,
+        cache: &Cache<K>,
+        describe: impl Fn(&C) -> (&'static str, String),
+    ) {
         self.reported
             .retain(|key, time| rejected.contains_key(key) && time.elapsed() < REPEAT_INTERVAL);
-        for (key, rejection) in rejected {
+        for (key, cause) in rejected {
             if !self.reported.contains_key(key)
                 && let Some(object) = cache.get(key)
             {
-                let message = format!("{effect}: {}", rejection.describe(counted));
+                let (reason, message) = describe(cause);
                 tracing::warn!(object = %key, "{message}");
-                self.events
-                    .event(&*object, EventType::Warning, rejection.reason(), message);
+                self.events.event(&*object, EventType::Warning, reason, message);
                 self.reported.insert(key.clone(), Instant::now());
             }
         }

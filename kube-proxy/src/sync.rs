@@ -13,6 +13,7 @@ use daemon::backoff::Backoff;
 use daemon::health::PlanLog;
 use tokio::time::Instant;
 
+use crate::addresses::api_servers;
 use crate::cache::{NodeNetworkInfo, ProxyCaches, SyncSignals, node_network_info};
 use crate::config::{Config, NetworkMode};
 use crate::conntrack::{self, AllowedUdpEndpoints};
@@ -22,7 +23,8 @@ use crate::metrics::ProxyMetrics;
 use crate::network::NetlinkClient;
 use crate::rejections::RejectionReporter;
 use crate::rules::{
-    IncrementalPlan, LocalNodeInfo, NftError, NftFamily, NoEndpointsAction, RuleApplier, ServiceRuleSet, TABLE,
+    IncrementalPlan, LocalNodeInfo, NftError, NftFamily, NoEndpointsAction, ReservedFrontends, RuleApplier,
+    ServiceRuleSet, TABLE, reserved_frontend_warning,
 };
 use crate::tables::{LoadedTable, NftTableWatcher};
 
@@ -136,7 +138,8 @@ impl ServiceRuleSyncer {
 
     /// Syncs until shutdown. The rules stay in place, so that connections survive a restart.
     pub(crate) async fn run(mut self, events: EventRecorder, shutdown: Shutdown) {
-        let mut rejections = RejectionReporter::new(events);
+        let mut rejections = RejectionReporter::new(events.clone());
+        let mut withheld = RejectionReporter::new(events);
         let mut backoff = Backoff::new(INITIAL_BACKOFF, self.config.sync_period);
         let plan_log = PlanLog::new("apply the service rules", SYNC_REMEDY);
         if shutdown.run_until(self.caches.usable()).await.is_none() {
@@ -148,7 +151,7 @@ impl ServiceRuleSyncer {
         loop {
             let began = Instant::now();
             let attempt = plan_log.attempt();
-            let done = self.sync(&mut rejections).await;
+            let done = self.sync(&mut rejections, &mut withheld).await;
             drop(attempt);
             self.status.set(done.is_ok());
             match &done {
@@ -162,6 +165,7 @@ impl ServiceRuleSyncer {
                         tokio::select! {
                             () = self.wakes.rules.notified() => (),
                             () = rejections.due() => (),
+                            () = withheld.due() => (),
                             () = self.loaded.wait_until_lost() => {
                                 tracing::warn!("the service rules were removed externally, for example by an nftables reload; reloading them");
                                 self.applier.invalidate();
@@ -180,7 +184,11 @@ impl ServiceRuleSyncer {
         }
     }
 
-    async fn sync(&mut self, rejections: &mut RejectionReporter) -> Result<(), RuleSyncError> {
+    async fn sync(
+        &mut self,
+        rejections: &mut RejectionReporter,
+        withheld: &mut RejectionReporter,
+    ) -> Result<(), RuleSyncError> {
         let began = Instant::now();
         if began.duration_since(self.reloaded) >= RELOAD_PERIOD {
             self.applier.invalidate();
@@ -197,6 +205,7 @@ impl ServiceRuleSyncer {
             services::REJECTION_EFFECT,
             services::COUNTED_PARTS,
         );
+        withheld.report_with(&rules.withheld, &self.caches.services, reserved_frontend_warning);
         let expected = conntrack::allowed_endpoints(&rules);
         let avoided = rules.avoided.clone();
         let dropped = rules
@@ -311,6 +320,7 @@ impl ServiceRuleSyncer {
         Ok(LocalNodeInfo {
             name: self.config.node_name.clone(),
             zone,
+            reserved: self.reserved_frontends(&addresses),
             addresses,
             pod_cidrs,
             cluster_cidrs,
@@ -318,6 +328,17 @@ impl ServiceRuleSyncer {
             masquerade_all: self.config.masquerade_all,
             unreachable: self.wakes.unreachable.borrow().clone(),
         })
+    }
+
+    fn reserved_frontends(&self, node_port_addresses: &[IpAddr]) -> ReservedFrontends {
+        let mut hosts = self.caches.node_addresses();
+        hosts.extend(node_port_addresses);
+        hosts.extend(*self.wakes.api_address.lock());
+        let slices = match self.caches.fallback() {
+            Some(saved) => saved.slices("default", "kubernetes"),
+            None => self.caches.slices("default", "kubernetes"),
+        };
+        ReservedFrontends::new(hosts, &api_servers(&slices), &self.config.network)
     }
 
     /// A failure is only logged: the rules are correct, but some UDP clients keep a dead endpoint until they go idle.

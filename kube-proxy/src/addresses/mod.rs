@@ -15,4 +15,5 @@ pub mod link;
 mod run;
 mod stand_in;
 
+pub(crate) use candidates::api_servers;
 pub use run::run;

@@ -558,7 +558,8 @@ impl VipAnnouncer {
             self.unready.saturating_add(1)
         };
         let before = std::mem::replace(&mut *self.wakes.api.lock(), frontend);
-        if before != frontend {
+        let address_before = std::mem::replace(&mut *self.wakes.api_address.lock(), address);
+        if before != frontend || address_before != address {
             self.wakes.rules.notify_one();
         }
         candidates

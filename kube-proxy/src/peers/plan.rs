@@ -1,10 +1,11 @@
 //! Lists the nodes to probe, and the probes for each.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use api::Object as _;
+use api::core::v1::Service;
 use api::discovery::v1::{Endpoint, EndpointSlice};
 
 use super::{Peer, Probe};
@@ -20,6 +21,7 @@ const MAX_ON_LINK_PEERS: usize = 500;
 /// `nodes` are the other nodes, oldest first, which keeps the control plane within the limit.
 pub(super) fn plan_peers(
     nodes: Vec<NodeNetworkInfo>,
+    services: &[Arc<Service>],
     slices: &[Arc<EndpointSlice>],
     links: &[ConnectedNetwork],
 ) -> Vec<Arc<Peer>> {
@@ -33,7 +35,7 @@ pub(super) fn plan_peers(
         on_link += 1;
         on_link <= MAX_ON_LINK_PEERS
     });
-    let endpoints = sample_endpoints(&peers, slices);
+    let endpoints = sample_endpoints(&peers, slices, &external_addresses(services));
     for (peer, endpoints) in peers.iter_mut().zip(endpoints) {
         peer.probes.extend(endpoints.into_values().map(Probe::Endpoint));
         peer.probes.sort_unstable();
@@ -58,8 +60,24 @@ fn new_peer(node: NodeNetworkInfo) -> Option<Peer> {
     })
 }
 
+/// A probe to one of these may be answered by this node's Service rules, in place of a dead peer.
+fn external_addresses(services: &[Arc<Service>]) -> HashSet<IpAddr> {
+    let specs = services.iter().filter_map(|service| service.spec.as_ref());
+    let external = specs.flat_map(|spec| spec.external_ips.iter().flatten());
+    let balancers = services
+        .iter()
+        .filter_map(|service| service.status.as_ref()?.load_balancer.as_ref());
+    let ingress = balancers.flat_map(|balancer| balancer.ingress.iter().flatten());
+    let all = external.chain(ingress.filter_map(|ingress| ingress.ip.as_ref()));
+    all.filter_map(|ip| ip.parse().ok()).collect()
+}
+
 /// For each peer, some of its TCP endpoints by namespace. The choice does not depend on the order of `slices`.
-fn sample_endpoints<'a>(peers: &[Peer], slices: &'a [Arc<EndpointSlice>]) -> Vec<BTreeMap<&'a str, SocketAddr>> {
+fn sample_endpoints<'a>(
+    peers: &[Peer],
+    slices: &'a [Arc<EndpointSlice>],
+    excluded: &HashSet<IpAddr>,
+) -> Vec<BTreeMap<&'a str, SocketAddr>> {
     let mut by_name = HashMap::new();
     let mut by_address = HashMap::new();
     for (index, peer) in peers.iter().enumerate() {
@@ -70,7 +88,9 @@ fn sample_endpoints<'a>(peers: &[Peer], slices: &'a [Arc<EndpointSlice>]) -> Vec
     for slice in slices {
         let Some(port) = tcp_port(slice) else { continue };
         for endpoint in slice.endpoints.iter().flatten() {
-            let Some(ip) = ready_address(endpoint) else { continue };
+            let Some(ip) = ready_address(endpoint).filter(|ip| !excluded.contains(ip)) else {
+                continue;
+            };
             let index = match &endpoint.node_name {
                 Some(name) => by_name.get(name.as_str()),
                 None => by_address.get(&ip),
@@ -128,7 +148,12 @@ mod tests {
         };
         let pod = |ip: &str| json!({"addresses": [ip], "nodeName": "n2"});
         let unready = json!({"addresses": ["10.244.2.3"], "nodeName": "n2", "conditions": {"ready": false}});
+        let service = json!({"spec": {"externalIPs": ["10.244.2.7"]},
+            "status": {"loadBalancer": {"ingress": [{"ip": "10.244.2.8"}]}}});
+        let service = Service::from_value(service).unwrap();
         let slices = [
+            slice("a", "TCP", &pod("10.244.2.7")),
+            slice("a", "TCP", &pod("10.244.2.8")),
             slice("a", "TCP", &pod("10.244.3.2")),
             slice("a", "UDP", &pod("10.244.2.2")),
             slice("a", "TCP", &unready),
@@ -138,7 +163,12 @@ mod tests {
             slice("c", "TCP", &pod("10.244.2.6")),
             slice("default", "TCP", &json!({"addresses": ["192.0.2.2"]})),
         ];
-        let peers = plan_peers(vec![node, NodeNetworkInfo::default()], &slices, &[]);
+        let peers = plan_peers(
+            vec![node, NodeNetworkInfo::default()],
+            &[Arc::new(service)],
+            &slices,
+            &[],
+        );
         assert_eq!(peers.len(), 1);
         let endpoint = |text: &str| Probe::Endpoint(text.parse().unwrap());
         let expected = [
@@ -163,7 +193,7 @@ mod tests {
             device: 2,
             network: "10.0.0.1/22".parse().unwrap(),
         };
-        let peers = plan_peers((0..1100).map(node).collect(), &[], &[link]);
+        let peers = plan_peers((0..1100).map(node).collect(), &[], &[], &[link]);
         assert_eq!(peers.len(), MAX_ON_LINK_PEERS + 1100 - 1024);
     }
 }

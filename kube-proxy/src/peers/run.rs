@@ -101,7 +101,7 @@ async fn plan(config: &Arc<Config>, caches: &ProxyCaches, kernel: &NetlinkClient
     crate::plan_in_background(move || {
         let own = caches.node(&config.node_name).map(|node| node_network_info(&node));
         let (nodes, _) = caches.other_nodes(&config, &own.unwrap_or_default().pod_cidrs);
-        plan_peers(nodes, &caches.all_slices(), &links)
+        plan_peers(nodes, &caches.all_services(), &caches.all_slices(), &links)
     })
     .await
 }

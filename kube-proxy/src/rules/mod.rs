@@ -14,15 +14,19 @@ mod endpoints;
 mod incremental;
 mod plan;
 mod render;
+mod reserved;
 
 pub use apply::{NftError, RuleApplier, run_nft};
 pub(crate) use incremental::IncrementalPlan;
 pub use plan::plan_rules;
 pub use render::{NftFamily, TABLE, reload, update};
+pub use reserved::ReservedFrontends;
+pub(crate) use reserved::reserved_frontend_warning;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use api::ObjectKey;
 use ipnet::IpNet;
 use reachability::UnreachableNodes;
 
@@ -148,6 +152,8 @@ pub struct ServiceRuleSet {
     pub dns_addresses: BTreeMap<IpAddr, ()>,
     /// Services that have no frontends, because they exceed a limit. Not written to the tables.
     pub rejected: RejectedObjects,
+    /// The first reserved frontend of each Service that asks for any. Not written to the tables.
+    pub withheld: BTreeMap<ObjectKey, ServiceFrontend>,
 }
 
 impl ServiceRuleSet {
@@ -185,6 +191,7 @@ pub struct LocalNodeInfo {
     pub cluster_cidrs: Vec<IpNet>,
     /// Addresses that the node serves itself (DNS), which must never be translated.
     pub own_vips: Vec<IpAddr>,
+    pub reserved: ReservedFrontends,
     pub masquerade_all: bool,
     pub unreachable: UnreachableNodes,
 }

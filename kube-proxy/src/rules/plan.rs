@@ -188,7 +188,7 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// Returns false if another service already uses the frontend.
+    /// Returns false if the cluster or another service already uses the frontend.
     fn add_frontend(
         &self,
         frontend: ServiceFrontend,
@@ -196,6 +196,12 @@ impl<'a> ServicePlan<'a> {
         selection: &EndpointSelection,
         rules: &mut ServiceRuleSet,
     ) -> bool {
+        // Cluster IPs are exempt, because a node can report any address as its own.
+        let is_reserved = self.node.reserved.contains(frontend) || self.node.own_vips.contains(&frontend.ip);
+        if reach == FrontendKind::External && is_reserved {
+            rules.withheld.entry(self.proxied.service.key()).or_insert(frontend);
+            return false;
+        }
         if rules.services.contains_key(&frontend) || rules.refused.contains_key(&frontend) {
             self.has_conflict.set(true);
             return false;

@@ -358,3 +358,45 @@ fn endpoints_on_unreachable_nodes_are_avoided_unless_they_are_the_last() {
         assert_eq!(served_endpoints(&rules, "10.96.0.7", 80), [expected]);
     }
 }
+
+#[test]
+fn service_gets_no_frontend_that_the_cluster_uses() {
+    use crate::config::{NetworkMode, NodeNetworkConfig};
+    for (mode, ip, port, protocol, is_withheld) in [
+        (NetworkMode::Auto, "192.0.2.2", 10250, "TCP", true),
+        (NetworkMode::Auto, "192.0.2.2", 10256, "TCP", true),
+        (NetworkMode::Auto, "192.0.2.2", 6443, "TCP", true),
+        (NetworkMode::Auto, "192.0.2.7", 8443, "TCP", true),
+        (NetworkMode::Auto, "192.0.2.2", 4789, "UDP", true),
+        (NetworkMode::Auto, "10.96.0.10", 53, "UDP", true),
+        (NetworkMode::Wireguard, "192.0.2.2", 51820, "UDP", true),
+        (NetworkMode::Auto, "192.0.2.2", 51820, "UDP", false),
+        (NetworkMode::Auto, "192.0.2.2", 10250, "UDP", false),
+        (NetworkMode::Auto, "192.0.2.2", 443, "TCP", false),
+        (NetworkMode::Auto, "198.51.100.1", 10250, "TCP", false),
+    ] {
+        let network = NodeNetworkConfig {
+            mode,
+            ..NodeNetworkConfig::default()
+        };
+        let hosts = ["192.0.2.2", "10.96.0.7"].map(|ip| ip.parse().unwrap());
+        let node = LocalNodeInfo {
+            reserved: ReservedFrontends::new(hosts, &["192.0.2.7:8443".parse().unwrap()], &network),
+            ..node()
+        };
+        let ports = json!([{"port": port, "protocol": protocol}]);
+        let mut balanced = Service::clone(&service(json!({"ports": ports, "type": "LoadBalancer"})));
+        balanced.status = serde_json::from_value(json!({"loadBalancer": {"ingress": [{"ip": ip}]}})).unwrap();
+        for service in [
+            service(json!({"ports": ports, "externalIPs": [ip]})),
+            Arc::new(balanced),
+        ] {
+            let rules = plan_rules(&[service], &[slice(&[])], &node);
+            let has = |ip: &str| rules.refused.keys().any(|frontend| frontend.ip.to_string() == ip);
+            assert_eq!((has(ip), has("10.96.0.7")), (!is_withheld, true), "{ip} {port}");
+            let warning = rules.withheld.values().map(reserved_frontend_warning).next();
+            let is_named = warning.is_some_and(|(_, message)| message.contains(&format!("{ip}:{port}/{protocol}")));
+            assert_eq!(is_named, is_withheld, "{ip} {port}");
+        }
+    }
+}

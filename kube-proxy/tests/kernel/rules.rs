@@ -9,8 +9,9 @@ use std::time::Duration;
 use crate::support::{NetnsHost, echoes};
 use api::core::v1::Service;
 use api::discovery::v1::EndpointSlice;
+use kube_proxy::config::NodeNetworkConfig;
 use kube_proxy::conntrack;
-use kube_proxy::rules::{LocalNodeInfo, NftFamily, RuleApplier, ServiceRuleSet, plan_rules};
+use kube_proxy::rules::{LocalNodeInfo, NftFamily, ReservedFrontends, RuleApplier, ServiceRuleSet, plan_rules};
 use serde_json::{Value, json};
 
 const MARK: u32 = 0x4000;
@@ -264,6 +265,33 @@ fn only_the_node_itself_gets_its_address_with_a_privileged_port() {
         privileged.extend(tcp.then_some(path));
     }
     assert_eq!(privileged, ["node to cluster IP", "node to external IP"]);
+}
+
+#[test]
+fn service_cannot_answer_probes_between_nodes() {
+    let net = RulesTestNetwork::new();
+    let peer = &net.client;
+    peer.serve_tcp("0.0.0.0:10250", "peer");
+    net.node.serve_tcp("0.0.0.0:10256", "node");
+    let hosts = ["192.0.2.1", "192.0.2.9", "192.0.2.77"];
+    let node = LocalNodeInfo {
+        reserved: ReservedFrontends::new(hosts.map(ip), &[], &NodeNetworkConfig::default()),
+        ..this_node()
+    };
+    let ports = json!([{"name": "http", "port": 10250, "nodePort": 10256}]);
+    let service = [web(json!({"ports": ports, "externalIPs": hosts}))];
+    for pods in [&[][..], &["10.244.1.2"]] {
+        net.apply_rules(plan_rules(&service, &[endpoints(pods)], &node));
+        let responder = |host: &NetnsHost, to| host.ask(to).map(|(name, _)| name);
+        assert_eq!(responder(&net.node, "192.0.2.9:10250").as_deref(), Ok("peer"));
+        assert_eq!(responder(peer, "192.0.2.1:10256").as_deref(), Ok("node"));
+        let dead = responder(&net.node, "192.0.2.77:10250");
+        assert!(
+            matches!(dead, Err(ErrorKind::TimedOut | ErrorKind::HostUnreachable)),
+            "{dead:?}"
+        );
+    }
+    assert_eq!(net.pods[1].ask("10.96.0.7:10250").unwrap().0, "a");
 }
 
 #[test]
