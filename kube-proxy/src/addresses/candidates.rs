@@ -1,8 +1,8 @@
 //! The nodes that are eligible to announce each virtual IP. Every node computes the same result from the cluster's
 //! objects.
 
+use std::collections::BTreeMap;
 use std::collections::hash_map::DefaultHasher;
-use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,11 +20,23 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers"
 /// A node that may announce an IP.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct VipCandidate {
+    /// All its endpoints are terminating, and the Service uses no others from there.
+    pub is_terminating: bool,
     /// Cordoned or not ready, so used only as a last resort.
     pub is_spare: bool,
     /// A hash that gives each IP its own node order, which spreads the IPs.
     rank_hash: u64,
     pub node: String,
+    /// It is ready, and a pod of the Service still serves there. Moving the IP would break that pod's connections.
+    pub has_serving_pod: bool,
+}
+
+/// What a node has of a Service's serving endpoints.
+#[derive(Clone, Copy, Debug, Default)]
+struct NodeEndpoints {
+    has_ready: bool,
+    /// A drain ends pods, but not other endpoints, such as the gateway.
+    has_pod: bool,
 }
 
 /// The candidates for each IP, best first.
@@ -43,13 +55,21 @@ pub(crate) fn for_services(
             continue;
         }
         let policy = service.spec.as_ref().and_then(|s| s.external_traffic_policy.as_deref());
-        let with_endpoints = (policy == Some("Local")).then(|| nodes_with_endpoints(&slices(service)));
+        let is_local = policy == Some("Local");
+        let serving = serving_endpoints(&slices(service));
         let may = |node: &&Arc<Node>| {
-            !node.labels().contains_key(EXCLUDED)
-                && with_endpoints.as_ref().is_none_or(|with| with.contains(node.name()))
+            !node.labels().contains_key(EXCLUDED) && (!is_local || serving.contains_key(node.name()))
         };
         for address in addresses {
-            candidates.insert(address, order(address, nodes.iter().filter(may)));
+            let to_candidate = |node: &Arc<Node>| {
+                let endpoints = serving.get(node.name()).copied().unwrap_or_default();
+                VipCandidate {
+                    is_terminating: is_local && !endpoints.has_ready,
+                    has_serving_pod: endpoints.has_pod && is_ready(node),
+                    ..candidate(address, node)
+                }
+            };
+            candidates.insert(address, order(nodes.iter().filter(may), to_candidate));
         }
     }
     candidates
@@ -59,7 +79,7 @@ pub(crate) fn for_services(
 pub(crate) fn for_api(address: IpAddr, nodes: &[Arc<Node>], slices: &[Arc<EndpointSlice>]) -> Vec<VipCandidate> {
     let servers = api_servers(slices);
     let has_server = |node: &&Arc<Node>| own_server(&servers, node).is_some();
-    order(address, nodes.iter().filter(has_server))
+    order(nodes.iter().filter(has_server), |node| candidate(address, node))
 }
 
 /// The API server addresses, from the EndpointSlices of the `kubernetes` Service.
@@ -87,26 +107,31 @@ pub(crate) fn own_server(servers: &[SocketAddr], node: &Node) -> Option<SocketAd
     servers.iter().copied().find(|server| own.contains(&server.ip()))
 }
 
-fn order<'a>(address: IpAddr, nodes: impl Iterator<Item = &'a Arc<Node>>) -> Vec<VipCandidate> {
-    let to_candidate = |node: &Arc<Node>| {
-        let mut hasher = DefaultHasher::new();
-        (address, node.name()).hash(&mut hasher);
-        VipCandidate {
-            is_spare: is_spare(node),
-            rank_hash: hasher.finish(),
-            node: node.name().to_owned(),
-        }
-    };
+fn order<'a>(
+    nodes: impl Iterator<Item = &'a Arc<Node>>,
+    to_candidate: impl Fn(&Arc<Node>) -> VipCandidate,
+) -> Vec<VipCandidate> {
     let mut candidates: Vec<VipCandidate> = nodes.filter(|node| !node.is_deleting()).map(to_candidate).collect();
     candidates.sort();
     candidates
 }
 
-fn is_spare(node: &Node) -> bool {
+fn candidate(address: IpAddr, node: &Node) -> VipCandidate {
+    let mut hasher = DefaultHasher::new();
+    (address, node.name()).hash(&mut hasher);
     let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
-    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let is_ready = conditions.into_iter().any(|c| c.type_ == "Ready" && c.status == "True");
-    is_cordoned || !is_ready
+    VipCandidate {
+        is_terminating: false,
+        is_spare: is_cordoned || !is_ready(node),
+        rank_hash: hasher.finish(),
+        node: node.name().to_owned(),
+        has_serving_pod: false,
+    }
+}
+
+fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
 /// The load balancer IPs that packets still carry when they arrive here.
@@ -124,14 +149,27 @@ pub(super) fn addresses(service: &Service) -> Vec<IpAddr> {
     kept.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect()
 }
 
-fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<String> {
-    let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-    let ready = endpoints.filter(|e| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true));
-    ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
+/// By node name. As in the Service rules, a terminating endpoint counts while it is serving.
+fn serving_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeMap<String, NodeEndpoints> {
+    let mut by_node = BTreeMap::<String, NodeEndpoints>::new();
+    for endpoint in slices.iter().flat_map(|slice| slice.endpoints.iter().flatten()) {
+        let conditions = endpoint.conditions.clone().unwrap_or_default();
+        let is_ready = conditions.ready.unwrap_or(true);
+        let is_draining = conditions.serving == Some(true) && conditions.terminating == Some(true);
+        if let Some(node) = endpoint.node_name.as_ref().filter(|_| is_ready || is_draining) {
+            let kind = endpoint.target_ref.as_ref().and_then(|target| target.kind.as_deref());
+            let found = by_node.entry(node.clone()).or_default();
+            found.has_ready |= is_ready;
+            found.has_pod |= kind == Some("Pod");
+        }
+    }
+    by_node
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use api::At;
     use serde_json::{Value, json};
 
@@ -179,16 +217,24 @@ mod tests {
     }
 
     #[test]
-    fn local_policy_requires_a_ready_endpoint() {
-        let nodes = [node("a", "10.0.0.1", json!({})), node("b", "10.0.0.2", json!({}))];
+    fn local_policy_requires_a_serving_endpoint_and_prefers_a_ready_one() {
+        let cordoned = json!({"/spec": {"unschedulable": true}});
+        let nodes = [
+            node("a", "10.0.0.1", json!({})),
+            node("b", "10.0.0.2", cordoned),
+            node("c", "10.0.0.3", json!({})),
+            node("d", "10.0.0.4", json!({})),
+        ];
         let endpoints = slice(json!([
             {"addresses": ["10.244.1.2"], "nodeName": "a", "conditions": {"ready": false, "serving": true, "terminating": true}},
-            {"addresses": ["10.244.2.2"], "nodeName": "b", "conditions": {"ready": true}}]));
+            {"addresses": ["10.244.2.2"], "nodeName": "b", "conditions": {"ready": true}},
+            {"addresses": ["10.244.3.2"], "nodeName": "c", "conditions": {"ready": false, "serving": false, "terminating": true}}]));
         let web = service("Local", json!({"ip": "10.0.0.200"}));
         let candidates = for_services(&[web], &nodes, |_| vec![endpoints.clone()]);
+        let found = &candidates[&IpAddr::from([10, 0, 0, 200])];
         assert_eq!(
-            names(&candidates[&IpAddr::from([10, 0, 0, 200])]),
-            BTreeSet::from(["b"])
+            Vec::from_iter(found.iter().map(|candidate| &candidate.node)),
+            ["b", "a"]
         );
     }
 

@@ -191,9 +191,11 @@ impl VipElection {
                 let is_off_link = self.off_link.contains(&address);
                 let reported = leases.off_link.get(holder);
                 let is_holder_off_link = reported.map_or(is_off_link, |addresses| addresses.contains(&address));
-                let is_worse = candidate
-                    .is_none_or(|candidate| (is_holder_off_link, candidate.is_spare) > (is_off_link, own.is_spare));
-                is_worse.then_some(rank + 1)
+                let is_worse = candidate.is_none_or(|candidate| {
+                    let should_hand_over = candidate.is_spare && !candidate.has_serving_pod;
+                    (is_holder_off_link, should_hand_over) > (is_off_link, own.is_spare)
+                });
+                (is_worse && !own.is_terminating).then_some(rank + 1)
             }
             _ => Some(rank),
         }
@@ -208,7 +210,7 @@ pub(super) mod tests {
     use api::core::v1::Node;
     use serde_json::json;
 
-    use super::super::candidates::for_api;
+    use super::super::candidates::{for_api, for_services};
     use super::*;
 
     pub const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 200));
@@ -320,6 +322,54 @@ pub(super) mod tests {
         let second = cluster.beat("ab", &all).unwrap().to_owned();
         for _ in 0..10 {
             assert_eq!(cluster.beat("ab", &all), Some(second.as_str()));
+        }
+    }
+
+    /// The candidates of a Service with a ready pod on node b, and `endpoint` on node a.
+    fn service_places(policy: &str, node: &serde_json::Value, mut endpoint: serde_json::Value) -> VipCandidates {
+        let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+        let status = node.get("status").unwrap_or(&ready);
+        let nodes = [
+            json!({"metadata": {"name": "a"}, "spec": node["spec"], "status": status}),
+            json!({"metadata": {"name": "b"}, "status": ready}),
+        ];
+        let service = json!({"metadata": {"annotations": {"keelson.dev/load-balancer-pool": ""}},
+            "spec": {"type": "LoadBalancer", "externalTrafficPolicy": policy},
+            "status": {"loadBalancer": {"ingress": [{"ip": ADDRESS}]}}});
+        endpoint["nodeName"] = "a".into();
+        let slice = json!({"endpoints": [endpoint, {"nodeName": "b"}]});
+        let slice = Arc::new(api::discovery::v1::EndpointSlice::from_value(slice).unwrap());
+        for_services(
+            &[Arc::new(api::core::v1::Service::from_value(service).unwrap())],
+            &nodes.map(|node| Arc::new(Node::from_value(node).unwrap())),
+            |_| vec![slice.clone()],
+        )
+    }
+
+    #[test]
+    fn holder_keeps_the_address_while_its_pod_serves() {
+        let pod = |ready: bool, serving: bool| json!({"targetRef": {"kind": "Pod"}, "conditions": {"ready": ready, "serving": serving, "terminating": !ready}});
+        let healthy = json!({"spec": {}});
+        let cordoned = json!({"spec": {"unschedulable": true}});
+        let not_ready = json!({"spec": {}, "status": {}});
+        for (policy, node, endpoint, expected) in [
+            ("Local", &healthy, pod(false, true), "a"),
+            ("Local", &healthy, pod(false, false), "b"),
+            ("Local", &cordoned, pod(true, true), "a"),
+            ("Local", &cordoned, pod(false, true), "a"),
+            ("Local", &cordoned, pod(false, false), "b"),
+            ("Local", &cordoned, json!({}), "b"),
+            ("Local", &not_ready, pod(true, true), "b"),
+            ("Cluster", &cordoned, pod(false, true), "a"),
+            ("Cluster", &cordoned, pod(false, false), "b"),
+        ] {
+            let candidates = service_places(policy, node, endpoint.clone());
+            let mut cluster = FakeCluster::new("ab");
+            cluster.leases.holders.insert(ADDRESS, "a".into());
+            for _ in 0..10 {
+                cluster.beat("ab", &candidates);
+            }
+            assert_eq!(cluster.leases.holders[&ADDRESS], expected, "{policy} {node} {endpoint}");
         }
     }
 
