@@ -3,8 +3,9 @@
 
 use crate::checkpoint::ObjectCheckpoint;
 use crate::cluster::{ClusterApi, ClusterApiError, EventKind};
+use crate::freshness::{Freshness, PodFreshness};
 use crate::lazy_cache::LazyCache;
-use crate::object_cache::ObjectCache;
+use crate::object_cache::{InsertOutcome, ObjectCache};
 use crate::references::PodReferences;
 use crate::volumes::creation;
 use api::authentication::v1::TokenRequest;
@@ -33,6 +34,7 @@ pub(crate) struct ApiServerClient {
     config_maps: ObjectCache<ConfigMap>,
     secrets: ObjectCache<Secret>,
     classes: ObjectCache<RuntimeClass>,
+    freshness: PodFreshness,
     trust_bundles: LazyCache<ClusterTrustBundle>,
     certificate_requests: LazyCache<PodCertificateRequest>,
     certificate_changes: watch::Sender<()>,
@@ -67,6 +69,7 @@ impl ApiServerClient {
             config_maps: ObjectCache::default(),
             secrets: ObjectCache::default(),
             classes: ObjectCache::default(),
+            freshness: PodFreshness::default(),
             checkpoint,
             remembered_services: Mutex::default(),
         })
@@ -77,11 +80,13 @@ impl ApiServerClient {
     async fn get_cached<K: Object>(
         &self,
         answers: &ObjectCache<K>,
+        freshness: Freshness,
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<K>>, ClusterApiError> {
         let key = ObjectKey::new(namespace, name);
-        if let Some(object) = answers.get_fresh(&key, Instant::now()) {
+        let read_at = Instant::now();
+        if let Some(object) = answers.get_fresh(&key, freshness, read_at) {
             return Ok(object);
         }
         let object = match self.client.api::<K>().get(namespace, name).await {
@@ -94,16 +99,16 @@ impl ApiServerClient {
                     answers.insert_stale(key.clone(), object);
                 }
                 return answers
-                    .record_failure(&key, Instant::now())
+                    .record_failure(&key, freshness, Instant::now())
                     .ok_or_else(|| to_cluster_error(&error));
             }
             Err(error) => return Err(to_cluster_error(&error)),
         };
         let size = object.as_ref().map_or(0, |object| object.encode().len());
-        if answers.insert(key.clone(), object.clone(), size, Instant::now()) {
-            self.checkpoint.store(&key, object.as_deref());
-        } else {
-            self.checkpoint.remove::<K>(&key);
+        match answers.insert(key.clone(), object.clone(), size, read_at) {
+            InsertOutcome::Cached => self.checkpoint.store(&key, object.as_deref()),
+            InsertOutcome::NoRoom => self.checkpoint.remove::<K>(&key),
+            InsertOutcome::Superseded => {}
         }
         Ok(object)
     }
@@ -154,12 +159,23 @@ fn to_cluster_error(error: &client::Error) -> ClusterApiError {
 
 #[async_trait]
 impl ClusterApi for ApiServerClient {
-    async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<Arc<ConfigMap>>, ClusterApiError> {
-        self.get_cached(&self.config_maps, namespace, name).await
+    async fn config_map(&self, pod: &Pod, name: &str) -> Result<Option<Arc<ConfigMap>>, ClusterApiError> {
+        let freshness = self.freshness.get(pod);
+        self.get_cached(&self.config_maps, freshness, pod.namespace(), name)
+            .await
     }
 
-    async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Arc<Secret>>, ClusterApiError> {
-        self.get_cached(&self.secrets, namespace, name).await
+    async fn secret(&self, pod: &Pod, name: &str) -> Result<Option<Arc<Secret>>, ClusterApiError> {
+        let freshness = self.freshness.get(pod);
+        self.get_cached(&self.secrets, freshness, pod.namespace(), name).await
+    }
+
+    async fn volume_secret(&self, namespace: &str, name: &str) -> Result<Option<Arc<Secret>>, ClusterApiError> {
+        let freshness = Freshness {
+            max_age: Duration::ZERO,
+            ..Freshness::default()
+        };
+        self.get_cached(&self.secrets, freshness, namespace, name).await
     }
 
     async fn token(
@@ -257,8 +273,10 @@ impl ClusterApi for ApiServerClient {
         Ok(())
     }
 
-    async fn runtime_handler(&self, class: &str) -> Result<Option<String>, ClusterApiError> {
-        let class = self.get_cached(&self.classes, "", class).await?;
+    async fn runtime_handler(&self, pod: &Pod, class: &str) -> Result<Option<String>, ClusterApiError> {
+        let class = self
+            .get_cached(&self.classes, self.freshness.get(pod), "", class)
+            .await?;
         Ok(class.map(|class| class.handler.clone()))
     }
 
@@ -433,9 +451,12 @@ impl ClusterApi for ApiServerClient {
         node.map(Arc::new).map_err(|error| to_cluster_error(&error))
     }
 
-    fn invalidate_cache(&self, namespace: &str) {
-        self.config_maps.invalidate(|key| key.namespace == namespace);
-        self.secrets.invalidate(|key| key.namespace == namespace);
+    fn record_new_pod(&self, pod: &Pod) {
+        self.freshness.record_new_pod(pod, Instant::now());
+    }
+
+    fn expire_cache(&self, pod: &Pod) {
+        self.freshness.expire(pod, Instant::now());
     }
 
     fn retain_for_pods(&self, pods: &[Arc<Pod>]) {
@@ -447,6 +468,7 @@ impl ClusterApi for ApiServerClient {
             secrets.extend(references.secrets.into_iter().map(key));
         }
         let now = Instant::now();
+        self.freshness.retain(pods, now);
         self.config_maps.retain(|key| config_maps.contains(key), now);
         self.secrets.retain(|key| secrets.contains(key), now);
         if pods.is_empty() {

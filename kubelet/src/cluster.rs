@@ -51,11 +51,15 @@ pub enum EventKind {
 
 #[async_trait]
 pub trait ClusterApi: Send + Sync + 'static {
-    /// `None` if it does not exist. May be a few seconds stale, or older while the API server is unreachable.
-    async fn config_map(&self, namespace: &str, name: &str) -> Result<Option<Arc<ConfigMap>>, ClusterApiError>;
+    /// A ConfigMap in the pod's namespace; `None` if it does not exist. May be a few seconds stale, or older while the
+    /// API server is unreachable, but see [`Self::record_new_pod`] and [`Self::expire_cache`].
+    async fn config_map(&self, pod: &Pod, name: &str) -> Result<Option<Arc<ConfigMap>>, ClusterApiError>;
 
     /// Cached in the same way as ConfigMaps.
-    async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Arc<Secret>>, ClusterApiError>;
+    async fn secret(&self, pod: &Pod, name: &str) -> Result<Option<Arc<Secret>>, ClusterApiError>;
+
+    /// A Secret for a storage driver. It is stale only while the API server is unreachable.
+    async fn volume_secret(&self, namespace: &str, name: &str) -> Result<Option<Arc<Secret>>, ClusterApiError>;
 
     /// A bound token of a service account.
     async fn token(
@@ -91,7 +95,7 @@ pub trait ClusterApi: Send + Sync + 'static {
     async fn delete_stale_resource_slices(&self, drivers: &BTreeSet<String>) -> Result<(), ClusterApiError>;
 
     /// The handler of a RuntimeClass; `None` if the class does not exist.
-    async fn runtime_handler(&self, class: &str) -> Result<Option<String>, ClusterApiError>;
+    async fn runtime_handler(&self, pod: &Pod, class: &str) -> Result<Option<String>, ClusterApiError>;
 
     async fn csi_driver(&self, name: &str) -> Result<Option<CSIDriver>, ClusterApiError>;
 
@@ -134,8 +138,11 @@ pub trait ClusterApi: Send + Sync + 'static {
     /// This node, read from the API server.
     async fn fresh_node(&self) -> Result<Arc<Node>, ClusterApiError>;
 
-    /// Invalidates the cached ConfigMaps and Secrets of a namespace.
-    fn invalidate_cache(&self, namespace: &str);
+    /// From now on, the pod gets no object that was read before this call, even if the API server is unreachable.
+    fn record_new_pod(&self, pod: &Pod);
+
+    /// From now on, the pod gets objects that were read before this call only if the API server is unreachable.
+    fn expire_cache(&self, pod: &Pod);
 
     /// Evicts cached objects that these pods do not reference.
     fn retain_for_pods(&self, pods: &[Arc<Pod>]);

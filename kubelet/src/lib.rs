@@ -24,6 +24,7 @@ pub mod eviction;
 #[allow(dead_code, reason = "the tests with containerd use the rest")]
 #[path = "../tests/containerd/fake_cluster.rs"]
 mod fake_cluster;
+mod freshness;
 pub mod gc;
 pub mod image_archive;
 mod isolation;

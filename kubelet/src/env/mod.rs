@@ -59,7 +59,7 @@ pub(crate) async fn resolve(
     let service_variables = services::variables(services.iter().map(AsRef::as_ref), namespace, links, budget)?;
 
     let mut result = OrderedEnv::default();
-    for (name, value) in resolve_env_from(cluster, namespace, container, budget).await? {
+    for (name, value) in resolve_env_from(cluster, pod, container, budget).await? {
         result.set(name, value);
     }
     for variable in container.env.iter().flatten() {
@@ -128,7 +128,7 @@ fn literal(
 
 async fn resolve_env_from(
     cluster: &dyn ClusterApi,
-    namespace: &str,
+    pod: &Pod,
     container: &Container,
     budget: &mut TextBudget,
 ) -> Result<Vec<(String, String)>, EnvError> {
@@ -142,7 +142,7 @@ async fn resolve_env_from(
                 .map(|()| found.push((name, value)))
         };
         if let Some(reference) = &source.config_map_ref {
-            match cluster.config_map(namespace, &reference.name).await? {
+            match cluster.config_map(pod, &reference.name).await? {
                 Some(map) => {
                     for (key, value) in map.data.iter().flatten() {
                         add(key, value.clone())?;
@@ -158,7 +158,7 @@ async fn resolve_env_from(
             }
         }
         if let Some(reference) = &source.secret_ref {
-            match cluster.secret(namespace, &reference.name).await? {
+            match cluster.secret(pod, &reference.name).await? {
                 Some(secret) => {
                     for (key, value) in secret.data.iter().flatten() {
                         add(key, decode_utf8(&reference.name, key, &value.0)?)?;
@@ -204,7 +204,7 @@ async fn value_from(
     }
     if let Some(selector) = &source.config_map_key_ref {
         let optional = selector.optional == Some(true);
-        let map = cluster.config_map(namespace, &selector.name).await?;
+        let map = cluster.config_map(pod, &selector.name).await?;
         let value = map
             .as_ref()
             .map(|map| map.data.as_ref().and_then(|data| data.get(&selector.key)).cloned());
@@ -212,7 +212,7 @@ async fn value_from(
     }
     if let Some(selector) = &source.secret_key_ref {
         let optional = selector.optional == Some(true);
-        let secret = cluster.secret(namespace, &selector.name).await?;
+        let secret = cluster.secret(pod, &selector.name).await?;
         let bytes = secret
             .as_ref()
             .map(|secret| secret.data.as_ref().and_then(|data| data.get(&selector.key)));

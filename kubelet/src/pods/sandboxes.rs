@@ -141,7 +141,7 @@ impl PodWorker {
         if class.is_empty() {
             return Ok(String::new());
         }
-        match self.deps.cluster.runtime_handler(class).await {
+        match self.deps.cluster.runtime_handler(&self.pod, class).await {
             Ok(Some(handler)) => Ok(handler),
             Ok(None) => Err(format!(
                 "failed to get sandbox runtime: RuntimeClass \"{class}\" not found"

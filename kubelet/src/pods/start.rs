@@ -50,6 +50,8 @@ impl PodWorker {
             ContainerRole::Ephemeral => "ephemeral_container",
         };
         self.deps.metrics.started_containers.with_label_values(&[kind]).inc();
+        // The user may have changed a ConfigMap or Secret, and then caused this start.
+        self.deps.cluster.expire_cache(&self.pod);
         let last = self.observed.container(&start.name);
         let ended = last
             .filter(|seen| seen.state == ObservedContainerState::Exited)
@@ -346,7 +348,6 @@ impl PodWorker {
     }
 
     async fn credentials(&self, image: &str) -> Vec<RegistryCredentials> {
-        let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
         let mut found = Vec::new();
         let mut seen = HashSet::new();
         for reference in self
@@ -358,7 +359,7 @@ impl PodWorker {
             if !seen.insert(&reference.name) {
                 continue;
             }
-            match self.deps.cluster.secret(namespace, &reference.name).await {
+            match self.deps.cluster.secret(&self.pod, &reference.name).await {
                 Ok(Some(secret)) => {
                     let data = secret.data.as_ref();
                     let file = data.and_then(|data| data.get(".dockerconfigjson").or_else(|| data.get(".dockercfg")));

@@ -414,6 +414,10 @@ impl PodWorker {
             }
             return Ok(Ok(()));
         }
+        // A static pod must start without an API server.
+        if !source::is_static(&self.pod) {
+            self.deps.cluster.record_new_pod(&self.pod);
+        }
         let mut outcome = self.deps.admission.admit(&self.wanted, &self.deps.cluster.node());
         if outcome.as_ref().is_err_and(AdmissionRejection::is_placement_mismatch) {
             // The scheduler may have seen a newer label than the cached Node has.

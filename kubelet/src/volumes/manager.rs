@@ -188,11 +188,8 @@ impl VolumeReconciler {
                 Some((name, outcome)) = running.next() => self.record_outcome(&uid, &name, outcome).await,
                 Ok(()) = self.pod.changed() => {
                     let newer = self.pod.borrow_and_update().clone();
-                    if newer.metadata.annotations != pod.metadata.annotations {
-                        // Changing an annotation is the usual way to force an immediate refresh.
-                        let namespace = newer.metadata.namespace.as_deref().unwrap_or_default();
-                        self.volumes.cluster.invalidate_cache(namespace);
-                    }
+                    // Changing an annotation is the usual way to force an immediate refresh.
+                    self.volumes.cluster.expire_cache(&newer);
                     self.schedule.on_pod_change(Instant::now());
                 }
                 Ok(()) = requests.changed() => {

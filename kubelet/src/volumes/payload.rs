@@ -60,10 +60,6 @@ pub(super) struct PayloadCollector<'a> {
 }
 
 impl PayloadCollector<'_> {
-    fn namespace(&self) -> &str {
-        self.pod.metadata.namespace.as_deref().unwrap_or_default()
-    }
-
     /// The files of a volume, and how long they stay valid.
     pub(crate) async fn collect(
         &self,
@@ -164,7 +160,7 @@ impl PayloadCollector<'_> {
         optional: bool,
         out: &mut CollectedFiles,
     ) -> Result<(), VolumeError> {
-        let found = self.cluster.config_map(self.namespace(), name).await?;
+        let found = self.cluster.config_map(self.pod, name).await?;
         if found.as_ref().is_none_or(|map| map.immutable != Some(true)) {
             out.limit_validity(VolumeValidity::PERIODIC);
         }
@@ -211,7 +207,7 @@ impl PayloadCollector<'_> {
         optional: bool,
         out: &mut CollectedFiles,
     ) -> Result<(), VolumeError> {
-        let found = self.cluster.secret(self.namespace(), name).await?;
+        let found = self.cluster.secret(self.pod, name).await?;
         if found.as_ref().is_none_or(|secret| secret.immutable != Some(true)) {
             out.limit_validity(VolumeValidity::PERIODIC);
         }

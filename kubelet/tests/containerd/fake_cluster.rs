@@ -28,6 +28,8 @@ pub struct FakeCluster {
     pub pinning: PinningPolicy,
     pub pods: Mutex<HashMap<String, Pod>>,
     pub config_maps: Mutex<HashMap<String, Arc<ConfigMap>>>,
+    /// Served in their place, until the kubelet asks for current objects.
+    pub cached_config_maps: Mutex<HashMap<String, Arc<ConfigMap>>>,
     pub secrets: Mutex<HashMap<String, Arc<Secret>>>,
     pub claims: Mutex<HashMap<String, BoundClaim>>,
     pub resource_claims: Mutex<HashMap<String, ResourceClaim>>,
@@ -84,11 +86,16 @@ impl FakeCluster {
 
 #[async_trait]
 impl ClusterApi for FakeCluster {
-    async fn config_map(&self, _: &str, name: &str) -> Result<Option<Arc<ConfigMap>>, ClusterApiError> {
-        Ok(self.config_maps.lock().get(name).cloned())
+    async fn config_map(&self, _: &Pod, name: &str) -> Result<Option<Arc<ConfigMap>>, ClusterApiError> {
+        let cached = self.cached_config_maps.lock().get(name).cloned();
+        Ok(cached.or_else(|| self.config_maps.lock().get(name).cloned()))
     }
 
-    async fn secret(&self, _: &str, name: &str) -> Result<Option<Arc<Secret>>, ClusterApiError> {
+    async fn secret(&self, _: &Pod, name: &str) -> Result<Option<Arc<Secret>>, ClusterApiError> {
+        Ok(self.secrets.lock().get(name).cloned())
+    }
+
+    async fn volume_secret(&self, _: &str, name: &str) -> Result<Option<Arc<Secret>>, ClusterApiError> {
         Ok(self.secrets.lock().get(name).cloned())
     }
 
@@ -179,7 +186,7 @@ impl ClusterApi for FakeCluster {
         Ok(())
     }
 
-    async fn runtime_handler(&self, class: &str) -> Result<Option<String>, ClusterApiError> {
+    async fn runtime_handler(&self, _: &Pod, class: &str) -> Result<Option<String>, ClusterApiError> {
         assert_ne!(class, "panic", "a test asked for this panic");
         Ok(None)
     }
@@ -254,7 +261,13 @@ impl ClusterApi for FakeCluster {
         Ok(newer.map_or_else(|| self.node(), Arc::new))
     }
 
-    fn invalidate_cache(&self, _: &str) {}
+    fn record_new_pod(&self, _: &Pod) {
+        self.cached_config_maps.lock().clear();
+    }
+
+    fn expire_cache(&self, _: &Pod) {
+        self.cached_config_maps.lock().clear();
+    }
 
     fn retain_for_pods(&self, _: &[Arc<Pod>]) {}
 

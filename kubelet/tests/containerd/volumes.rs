@@ -211,3 +211,36 @@ async fn gid_annotation_adds_a_group() -> anyhow::Result<()> {
     assert_eq!(message(&over).as_deref(), Some("0 4321\n"));
     node.delete("uid-groups", 1).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_pods_and_restarted_containers_get_current_config_maps() -> anyhow::Result<()> {
+    let (_containerd, node) = kubelet().await?;
+    let change = |cached: &str, current: &str| {
+        let memory = &node.memory;
+        for (maps, color) in [(&memory.cached_config_maps, cached), (&memory.config_maps, current)] {
+            let map = ConfigMap::from_value(json!({"data": {"color": color}})).unwrap();
+            maps.lock().insert("paint".into(), map.into());
+        }
+    };
+    let expecting = |color: &str, policy: &str| {
+        let script = format!("test $(cat /color)-$color = {color}-{color}");
+        let container = json!({"name": "main", "command": ["sh", "-c", script],
+            "envFrom": [{"configMapRef": {"name": "paint"}}],
+            "volumeMounts": [{"name": "paint", "mountPath": "/color", "subPath": "color"}]});
+        let volumes = json!([{"name": "paint", "configMap": {"name": "paint"}}]);
+        pod(
+            color,
+            json!({"restartPolicy": policy, "containers": [container], "volumes": volumes}),
+        )
+    };
+    change("red", "tan");
+    node.apply(expecting("tan", "Never")?);
+    assert_eq!(phase(&node.until("uid-tan", "end", is_terminal).await?), "Succeeded");
+
+    node.apply(expecting("blue", "OnFailure")?);
+    node.until("uid-blue", "start", |pod| phase(pod) == "Running").await?;
+    change("tan", "blue");
+    node.until("uid-blue", "restart", is_terminal).await?;
+    node.delete("uid-tan", 1).await?;
+    node.delete("uid-blue", 1).await
+}

@@ -376,7 +376,7 @@ impl CsiVolumes {
         let Some((namespace, name)) = reference else {
             return Ok(BTreeMap::new());
         };
-        let secret = self.cluster.secret(namespace, name).await?;
+        let secret = self.cluster.volume_secret(namespace, name).await?;
         let secret = secret.ok_or_else(|| VolumeError::Missing {
             kind: "secret",
             name: name.clone(),
