@@ -8,6 +8,7 @@ use crate::lazy_cache::LazyCache;
 use crate::object_cache::{InsertOutcome, ObjectCache};
 use crate::references::PodReferences;
 use crate::volumes::creation;
+use crate::volumes::tokens::account_name;
 use api::authentication::v1::TokenRequest;
 use api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
 use api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service, ServiceAccount};
@@ -34,6 +35,7 @@ pub(crate) struct ApiServerClient {
     config_maps: ObjectCache<ConfigMap>,
     secrets: ObjectCache<Secret>,
     classes: ObjectCache<RuntimeClass>,
+    accounts: ObjectCache<ServiceAccount>,
     freshness: PodFreshness,
     trust_bundles: LazyCache<ClusterTrustBundle>,
     certificate_requests: LazyCache<PodCertificateRequest>,
@@ -69,6 +71,7 @@ impl ApiServerClient {
             config_maps: ObjectCache::default(),
             secrets: ObjectCache::default(),
             classes: ObjectCache::default(),
+            accounts: ObjectCache::default(),
             freshness: PodFreshness::default(),
             checkpoint,
             remembered_services: Mutex::default(),
@@ -139,6 +142,8 @@ fn is_unavailable(error: &client::Error) -> bool {
     matches!(error, client::Error::Api(error) if error.code >= 500 || error.code == 429) || error.is_transport()
 }
 
+/// Nearly every pod checks its ServiceAccount each minute, so the pods of one account share a read.
+const SERVICE_ACCOUNT_MAX_AGE: Duration = Duration::from_secs(55);
 /// How long to wait for the node status to be written.
 const STATUS_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Holds each CSI driver's ID for the node, for external attachers.
@@ -194,6 +199,15 @@ impl ClusterApi for ApiServerClient {
     async fn service_account(&self, namespace: &str, name: &str) -> Result<ServiceAccount, ClusterApiError> {
         let found = self.client.api::<ServiceAccount>().get(namespace, name).await;
         found.map_err(|error| to_cluster_error(&error))
+    }
+
+    async fn service_account_uid(&self, pod: &Pod) -> Option<String> {
+        let freshness = Freshness {
+            max_age: SERVICE_ACCOUNT_MAX_AGE,
+            ..self.freshness.get(pod)
+        };
+        let found = self.get_cached(&self.accounts, freshness, pod.namespace(), account_name(pod));
+        found.await.ok()??.metadata.uid.clone()
     }
 
     async fn trust_bundles(&self) -> Result<Vec<Arc<ClusterTrustBundle>>, ClusterApiError> {
@@ -468,7 +482,10 @@ impl ClusterApi for ApiServerClient {
             secrets.extend(references.secrets.into_iter().map(key));
         }
         let now = Instant::now();
+        let account = |pod: &Arc<Pod>| ObjectKey::new(pod.namespace(), account_name(pod));
+        let accounts: HashSet<ObjectKey> = pods.iter().map(account).collect();
         self.freshness.retain(pods, now);
+        self.accounts.retain(|key| accounts.contains(key), now);
         self.config_maps.retain(|key| config_maps.contains(key), now);
         self.secrets.retain(|key| secrets.contains(key), now);
         if pods.is_empty() {
@@ -482,6 +499,7 @@ impl ClusterApi for ApiServerClient {
         let checkpoint = &self.checkpoint;
         checkpoint.retain::<ConfigMap>(|key| config_maps.contains(key) || self.config_maps.contains(key));
         checkpoint.retain::<Secret>(|key| secrets.contains(key) || self.secrets.contains(key));
+        checkpoint.retain::<ServiceAccount>(|key| accounts.contains(key));
         self.checkpoint_services(pods);
     }
 

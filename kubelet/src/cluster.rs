@@ -70,6 +70,8 @@ pub trait ClusterApi: Send + Sync + 'static {
     ) -> Result<TokenRequest, ClusterApiError>;
 
     async fn service_account(&self, namespace: &str, name: &str) -> Result<ServiceAccount, ClusterApiError>;
+    /// The UID of the pod's ServiceAccount, if it is known to exist. May be a minute stale.
+    async fn service_account_uid(&self, pod: &Pod) -> Option<String>;
     /// All ClusterTrustBundles, from a watch.
     async fn trust_bundles(&self) -> Result<Vec<Arc<ClusterTrustBundle>>, ClusterApiError>;
     /// Returns the generated name.

@@ -1,10 +1,14 @@
 //! Service account tokens bound to pods: cached, and renewed after 80% of their lifetime, or after a day at most.
+//!
+//! A token is also bound to the UID of its ServiceAccount, so it is renewed when that is deleted and created again.
 
 use super::VolumeError;
 use crate::clock::ClockJumpDetector;
 use crate::cluster::ClusterApi;
 use api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus};
 use api::core::v1::{Pod, ServiceAccountTokenProjection};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use daemon::backoff::Backoff;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
@@ -23,6 +27,8 @@ type TokenCacheKey = (String, String, i64);
 
 struct CachedToken {
     grant: IssuedToken,
+    /// `None` if the token does not tell, or is already known to be obsolete.
+    account_uid: Option<String>,
     /// The expiry in monotonic time.
     ends: Instant,
     backoff: Backoff,
@@ -59,6 +65,7 @@ impl TokenManager {
         let audience = source.audience.clone().unwrap_or_default();
         let life = source.expiration_seconds.unwrap_or(DEFAULT_LIFETIME_SECONDS);
         let key = (uid.clone(), audience.clone(), life);
+        self.expire_if_account_was_replaced(cluster, pod, &key).await;
         if let Some(token) = self.0.lock().get_mut(&key)
             && !token.is_due()
         {
@@ -79,11 +86,7 @@ impl TokenManager {
             ..Default::default()
         };
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let account = pod
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.service_account_name.as_deref())
-            .unwrap_or("default");
+        let account = account_name(pod);
         match cluster.token(namespace, account, &request).await {
             Ok(TokenRequest {
                 status:
@@ -111,6 +114,19 @@ impl TokenManager {
         }
     }
 
+    async fn expire_if_account_was_replaced(&self, cluster: &dyn ClusterApi, pod: &Pod, key: &TokenCacheKey) {
+        let bound = self.0.lock().get(key).and_then(|token| token.account_uid.clone());
+        let Some(bound) = bound else { return };
+        let current = cluster.service_account_uid(pod).await;
+        if current.is_some_and(|uid| uid != bound)
+            && let Some(token) = self.0.lock().get_mut(key)
+        {
+            // From here on, the backoff of renewals applies.
+            token.account_uid = None;
+            token.grant.renew_at = Instant::now();
+        }
+    }
+
     fn store(&self, key: TokenCacheKey, text: String, expires_at: Timestamp, requested_seconds: i64) -> IssuedToken {
         let life = lifetime(expires_at.duration_since(Timestamp::now()), requested_seconds);
         let now = Instant::now();
@@ -121,6 +137,7 @@ impl TokenManager {
         };
         let token = CachedToken {
             grant: grant.clone(),
+            account_uid: bound_account_uid(&grant.text),
             ends: now + life,
             clock: ClockJumpDetector::default(),
             backoff: Backoff::new(RENEWAL_BACKOFF.0, RENEWAL_BACKOFF.1),
@@ -132,6 +149,18 @@ impl TokenManager {
     pub(crate) fn forget(&self, pod_uid: &str) {
         self.0.lock().retain(|(uid, ..), _| uid != pod_uid);
     }
+}
+
+pub(crate) fn account_name(pod: &Pod) -> &str {
+    let name = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
+    name.unwrap_or("default")
+}
+
+fn bound_account_uid(token: &str) -> Option<String> {
+    let payload = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
+    let claims: serde_json::Value = serde_json::from_slice(&payload).ok()?;
+    let uid = claims["kubernetes.io"]["serviceaccount"]["uid"].as_str()?;
+    Some(uid.to_owned())
 }
 
 /// A token's lifetime by its expiry and the local clock. It may be shorter than requested; if it is longer, the clock
@@ -180,6 +209,26 @@ mod tests {
             }
             let token = tokens.get(&cluster, &pod, &source).await.unwrap();
             assert_eq!(token.text, expected, "{step}");
+        }
+    }
+
+    #[tokio::test]
+    async fn token_is_renewed_when_its_service_account_is_replaced() {
+        let claims = r#"{"kubernetes.io": {"serviceaccount": {"name": "default", "uid": "first"}}}"#;
+        let issued = format!("header.{}.signature", BASE64_URL_SAFE_NO_PAD.encode(claims));
+        let cluster = crate::fake_cluster::FakeCluster::default();
+        let source = ServiceAccountTokenProjection::default();
+        let tokens = TokenManager::default();
+        let key = (String::new(), String::new(), DEFAULT_LIFETIME_SECONDS);
+        tokens.store(key, issued.clone(), Timestamp::MAX, DEFAULT_LIFETIME_SECONDS);
+        for (uid, expected) in [
+            (Some("first"), issued.as_str()),
+            (None, issued.as_str()),
+            (Some("second"), "token-of-default"),
+        ] {
+            *cluster.account_uid.lock() = uid.map(str::to_owned);
+            let token = tokens.get(&cluster, &Pod::default(), &source).await.unwrap();
+            assert_eq!(token.text, expected, "{uid:?}");
         }
     }
 }

@@ -31,6 +31,8 @@ pub struct FakeCluster {
     /// Served in their place, until the kubelet asks for current objects.
     pub cached_config_maps: Mutex<HashMap<String, Arc<ConfigMap>>>,
     pub secrets: Mutex<HashMap<String, Arc<Secret>>>,
+    /// Of every ServiceAccount.
+    pub account_uid: Mutex<Option<String>>,
     pub claims: Mutex<HashMap<String, BoundClaim>>,
     pub resource_claims: Mutex<HashMap<String, ResourceClaim>>,
     pub trust_bundles: Mutex<Vec<Arc<ClusterTrustBundle>>>,
@@ -115,6 +117,10 @@ impl ClusterApi for FakeCluster {
         let mut account = ServiceAccount::default();
         (account.metadata.name, account.metadata.uid) = (Some(name.into()), Some(format!("uid-{name}")));
         Ok(account)
+    }
+
+    async fn service_account_uid(&self, _: &Pod) -> Option<String> {
+        self.account_uid.lock().clone()
     }
 
     async fn trust_bundles(&self) -> Result<Vec<Arc<ClusterTrustBundle>>, ClusterApiError> {
