@@ -419,8 +419,8 @@ impl PodWorker {
             self.deps.cluster.record_new_pod(&self.pod);
         }
         let mut outcome = self.deps.admission.admit(&self.wanted, &self.deps.cluster.node());
-        if outcome.as_ref().is_err_and(AdmissionRejection::is_placement_mismatch) {
-            // The scheduler may have seen a newer label than the cached Node has.
+        if outcome.as_ref().is_err_and(AdmissionRejection::may_be_from_stale_node) {
+            // The scheduler may have seen a newer label or capacity than the cached Node has.
             let node = self.deps.cluster.fresh_node().await?;
             outcome = self.deps.admission.admit(&self.wanted, &node);
         }

@@ -44,12 +44,13 @@ impl AdmissionRejection {
             || matches!(self.reason.as_str(), ports::REASON | PinningError::TOPOLOGY_REASON)
     }
 
-    /// Whether it was caused by the node's labels or taints, which may be stale here.
-    pub(crate) fn is_placement_mismatch(&self) -> bool {
+    /// Whether it was caused by the node's labels, taints or extended resources. Users write those, so they may be
+    /// stale here.
+    pub(crate) fn may_be_from_stale_node(&self) -> bool {
         matches!(
             self.reason.as_str(),
             placement::AFFINITY_REASON | placement::TAINTS_REASON
-        )
+        ) || self.insufficient_resource().is_some_and(resources::is_extended)
     }
 }
 

@@ -221,3 +221,16 @@ fn restart_of_all_containers_needs_its_feature() -> anyhow::Result<()> {
     assert_eq!(rejection_reason(&pod, &[]).as_deref(), Some("PodFeatureUnsupported"));
     Ok(())
 }
+
+#[test]
+fn rejection_for_what_users_write_to_the_node_is_checked_again() {
+    for (reason, expected) in [
+        ("NodeAffinity", true),
+        ("OutOfexample.com/dongle", true),
+        ("OutOfcpu", false),
+        ("SysctlForbidden", false),
+    ] {
+        let rejection = AdmissionRejection::new(reason, "");
+        assert_eq!(rejection.may_be_from_stale_node(), expected, "{reason}");
+    }
+}
