@@ -97,7 +97,12 @@ pub(crate) fn generate(inputs: &PodStatusInputs<'_>) -> PodStatus {
         "Pending" if is_stranded(spec, inputs.observed) => "Failed",
         phase => phase,
     };
-    let ips = pod_ips(spec, inputs, &old);
+    let ips = pod_ips(
+        spec,
+        inputs,
+        &old,
+        inputs.over && matches!(phase, "Succeeded" | "Failed"),
+    );
     let mut status = PodStatus {
         phase: Some(phase.to_owned()),
         observed_generation: pod.metadata.generation,
@@ -157,8 +162,9 @@ fn is_failed(old: &PodStatus) -> bool {
     old.phase.as_deref() == Some("Failed")
 }
 
-/// The IPs stay in the status after the sandbox is gone, so that a finished pod still shows them.
-fn pod_ips(spec: &PodSpec, inputs: &PodStatusInputs<'_>, old: &PodStatus) -> Vec<String> {
+/// Once the sandbox is gone, another pod can get its IPs. Only a finished pod still shows them, because NetworkPolicies
+/// and Services ignore such a pod.
+fn pod_ips(spec: &PodSpec, inputs: &PodStatusInputs<'_>, old: &PodStatus, is_finished: bool) -> Vec<String> {
     if spec.host_network == Some(true) {
         return match inputs.observed.sandboxes.is_empty() && old.pod_ip.is_none() {
             true => Vec::new(),
@@ -167,7 +173,8 @@ fn pod_ips(spec: &PodSpec, inputs: &PodStatusInputs<'_>, old: &PodStatus) -> Vec
     }
     match inputs.observed.sandbox() {
         Some(sandbox) if !sandbox.ips.is_empty() => sandbox.ips.clone(),
-        _ => old.pod_ips.iter().flatten().map(|ip| ip.ip.clone()).collect(),
+        _ if is_finished => old.pod_ips.iter().flatten().map(|ip| ip.ip.clone()).collect(),
+        _ => Vec::new(),
     }
 }
 

@@ -271,6 +271,38 @@ fn crash_loop_shows_waiting_and_last_termination() {
 }
 
 #[test]
+fn unfinished_pod_without_a_sandbox_has_no_ip() {
+    use ObservedContainerState::{Exited, Running};
+    let stopped = ObservedSandbox {
+        ips: vec!["10.1.0.2".into()],
+        ..Default::default()
+    };
+    for (policy, sandboxes, containers) in [
+        ("Always", vec![], vec![]),
+        ("Always", vec![stopped.clone()], vec![seen("a", Exited, 255, 0)]),
+        // Its terminal phase is not reported before it is over.
+        ("Never", vec![stopped], vec![seen("a", Exited, 0, 0)]),
+    ] {
+        let mut pod = pod(policy, &[], &["a"]);
+        pod.status = Some(status_of(&pod, vec![seen("a", Running, 0, 0)], &[], false));
+        let status = generate(&PodStatusInputs {
+            pod: &pod,
+            observed: &ObservedPod { sandboxes, containers },
+            readiness: &ContainerReadiness::default(),
+            waiting: &BTreeMap::new(),
+            host_ips: &[],
+            started: Timestamp::UNIX_EPOCH,
+            failed: None,
+            over: false,
+            in_force: &AppliedResources::default(),
+            resizing: &ResizeProgress::default(),
+            now: Timestamp::UNIX_EPOCH,
+        });
+        assert_eq!((status.pod_ip, status.pod_ips), (None, None), "{policy}");
+    }
+}
+
+#[test]
 fn finished_pod_keeps_its_ip_and_reports_completed() {
     let mut pod = pod("Never", &[], &["a"]);
     pod.status = Some(status_of(
