@@ -116,10 +116,12 @@ fn boot_time(stat: &str) -> Timestamp {
     Timestamp::from_second(seconds.unwrap_or(0)).unwrap_or_default()
 }
 
-/// Computes the root's memory like a cgroup's: all that is not free is used, and inactive file pages are reclaimable.
+/// Computes the root cgroup's usage as upstream does, from anonymous and file pages. The kernel's own memory is left out,
+/// because its dentry and inode caches grow to gigabytes and are reclaimable. Reserved huge pages never are.
 fn memory_from_meminfo(memory: &StatTable, events: &StatTable) -> CgroupMemoryUsage {
     let bytes = |name: &str| memory.get(name) * 1024;
-    let usage = bytes("MemTotal").saturating_sub(bytes("MemFree"));
+    let file = bytes("Cached") + bytes("Buffers") + bytes("SwapCached");
+    let usage = bytes("AnonPages") + file + bytes("Hugetlb");
     CgroupMemoryUsage {
         usage,
         working_set: usage.saturating_sub(bytes("Inactive(file)")),
@@ -183,10 +185,10 @@ mod tests {
     }
 
     #[test]
-    fn working_set_excludes_inactive_files() {
-        let text = "MemTotal: 1000 kB\nMemFree: 300 kB\nCached: 200 kB\nBuffers: 10 kB\nInactive(file): 150 kB\nAnonPages: 400 kB\n";
+    fn working_set_excludes_inactive_files_and_kernel_caches() {
+        let text = "MemTotal: 1000 kB\nMemFree: 300 kB\nCached: 200 kB\nBuffers: 10 kB\nInactive(file): 150 kB\nAnonPages: 400 kB\nSReclaimable: 80 kB\n";
         let memory = memory_from_meminfo(&StatTable::new(text), &StatTable::default());
-        assert_eq!((memory.usage, memory.working_set), (700 * 1024, 550 * 1024));
+        assert_eq!((memory.usage, memory.working_set), (610 * 1024, 460 * 1024));
         let machine = MachineStats {
             memory: 1000 * 1024,
             usage: CgroupUsage {
@@ -195,7 +197,7 @@ mod tests {
             },
             ..Default::default()
         };
-        assert_eq!(machine.available_memory(), 450 * 1024);
+        assert_eq!(machine.available_memory(), 540 * 1024);
     }
 
     #[test]
@@ -229,7 +231,7 @@ mod tests {
 
     #[test]
     fn reserved_huge_pages_are_not_available() {
-        let text = "MemTotal: 8192 kB\nMemFree: 1024 kB\nHugePages_Total: 2\nHugePages_Free: 2\nHugetlb: 4096 kB\n";
+        let text = "MemTotal: 8192 kB\nMemFree: 1024 kB\nHugePages_Total: 2\nHugePages_Free: 2\nHugetlb: 4096 kB\nAnonPages: 3072 kB\n";
         let usage = memory_from_meminfo(&StatTable::new(text), &StatTable::default());
         assert_eq!(usage.working_set, 7168 * 1024);
     }
