@@ -12,7 +12,7 @@ const DAEMONS: [(&str, u32); 6] = [
     ("kube-scheduler", 16),
     ("kube-controller-manager", 16),
     ("kube-proxy", 28),
-    ("kubelet", 77),
+    ("kubelet", 79),
     ("keelson-gateway", 17),
 ];
 
@@ -123,10 +123,23 @@ fn kubelet_restart_does_not_kill_containers() {
 #[test]
 fn every_unit_uses_readiness_notification_and_a_watchdog() {
     for (daemon, _) in DAEMONS {
-        for line in ["Type=notify", "WatchdogSec=30", "Restart=always", "NoNewPrivileges=yes"] {
+        for line in ["Type=notify", "WatchdogSec=30", "Restart=always"] {
             assert!(unit(daemon).lines().any(|l| l == line), "{daemon}: {line} is missing");
         }
     }
+}
+
+#[test]
+fn only_the_kubelet_may_gain_privileges_to_enter_its_selinux_domain() {
+    for (daemon, _) in DAEMONS {
+        let is_set = unit(daemon).lines().any(|line| line == "NoNewPrivileges=yes");
+        assert_eq!(is_set, daemon != "kubelet", "{daemon}");
+    }
+    // Without that capability, systemd would set it for the unit's seccomp filters.
+    let text = unit("kubelet");
+    let capabilities = text.lines().find(|line| line.starts_with("CapabilityBoundingSet="));
+    assert!(capabilities.is_some_and(|line| line.contains("CAP_SYS_ADMIN")));
+    assert!(!text.lines().any(|line| line.starts_with("User=")));
 }
 
 #[test]
