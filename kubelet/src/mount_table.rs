@@ -16,6 +16,8 @@ pub(crate) struct MountEntry {
     pub root: PathBuf,
     /// The mount point, without symbolic links.
     pub point: PathBuf,
+    /// Whether SELinux labels can be set: the file system stores them, and neither it nor the mount is read-only.
+    pub can_relabel: bool,
 }
 
 /// All mounts, in the order in which they were made.
@@ -35,9 +37,18 @@ pub(crate) fn parse(table: &[u8]) -> Vec<MountEntry> {
             device: String::from_utf8_lossy(fields.nth(1)?).into_owned(),
             root: unescape(fields.next()?),
             point: unescape(fields.next()?),
+            can_relabel: can_relabel(
+                fields.next().unwrap_or_default(),
+                fields.next_back().unwrap_or_default(),
+            ),
         })
     };
     table.split(|byte| *byte == b'\n').filter_map(mount).collect()
+}
+
+fn can_relabel(mount_options: &[u8], file_system_options: &[u8]) -> bool {
+    let has = |options: &[u8], wanted: &[u8]| options.split(|byte| *byte == b',').any(|option| option == wanted);
+    has(file_system_options, b"seclabel") && !has(file_system_options, b"ro") && !has(mount_options, b"ro")
 }
 
 /// The kernel writes space, tab, newline and backslash as a backslash and three octal digits.
@@ -83,7 +94,7 @@ mod tests {
             let field: Vec<u8> = name.iter().flat_map(escape).collect();
             let line = [b"7 1 8:1 ", &field[..], b" ", &field, b" rw - ext4 /dev/sda1 rw\n"].concat();
             let path = PathBuf::from(std::ffi::OsStr::from_bytes(&name));
-            let expected = MountEntry { id: 7, device: "8:1".into(), root: path.clone(), point: path };
+            let expected = MountEntry { id: 7, device: "8:1".into(), root: path.clone(), point: path, can_relabel: false };
             proptest::prop_assert_eq!(parse(&line), [expected]);
         }
     }

@@ -55,11 +55,10 @@ impl PodWorker {
                 continue;
             }
             let volumes = &self.deps.volumes;
-            let own = volume_paths.get(&mount.name).is_some_and(|path| {
-                volumes.is_pod_owned(&uid, path)
-                    && !volumes::csi::has_mount_context(path)
-                    && !volumes::is_image_volume(&self.pod, &mount.name)
-            });
+            let selinux_relabel = match volume_paths.get(&mount.name) {
+                Some(path) if may_relabel(&self.pod, &mount.name) => volumes.needs_relabel(&uid, path).await?,
+                _ => false,
+            };
             let source = volumes
                 .mount_source(&self.pod, &container.name, index, mount, volume_paths, sub_path)
                 .await?;
@@ -73,8 +72,7 @@ impl PodWorker {
                 container_path: absolute(&mount.mount_path),
                 host_path: source.to_string_lossy().into_owned(),
                 readonly: mount.read_only == Some(true) || is_read_only(&self.pod, &mount.name),
-                // Only volumes that the kubelet creates belong to the pod alone; others have their own labels.
-                selinux_relabel: own,
+                selinux_relabel,
                 recursive_read_only: recursive,
                 propagation: propagation as i32,
                 ..Default::default()
@@ -169,6 +167,15 @@ fn volume<'a>(pod: &'a Pod, name: &str) -> Option<&'a Volume> {
 /// Whether a volume is read-only regardless of the mount's setting.
 fn is_read_only(pod: &Pod, name: &str) -> bool {
     volume(pod, name).is_some_and(|volume| PodVolumeSource::classify(pod, volume).is_read_only())
+}
+
+/// The kubelet's own files are read-only only for the container.
+fn may_relabel(pod: &Pod, name: &str) -> bool {
+    volume(pod, name).is_some_and(|volume| match PodVolumeSource::classify(pod, volume) {
+        PodVolumeSource::Files(_) => true,
+        PodVolumeSource::Image(_) => false,
+        source => !source.is_read_only(),
+    })
 }
 
 /// All of a container's mounts, for creating nested mount points in volumes.
@@ -298,6 +305,8 @@ mod tests {
         for name in ["claim", "scratch", "other"] {
             assert!(!is_read_only(&pod, name), "{name}");
         }
+        let relabeled = ["config", "read", "csi", "claim", "scratch"].map(|name| may_relabel(&pod, name));
+        assert_eq!(relabeled, [true, false, false, true, true]);
         Ok(())
     }
 

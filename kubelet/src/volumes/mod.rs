@@ -33,6 +33,7 @@ mod pod_certificates;
 pub mod provisioned;
 mod quota;
 pub(crate) mod reconciler;
+mod relabel;
 mod san;
 mod schedule;
 mod set_up;
@@ -127,11 +128,6 @@ impl NodeVolumes {
         };
         let is_recorded = self.in_use_by_pod.lock().iter().any(|(_, path)| path == volume);
         is_recorded || loop_devices::is_used(&self.root, volume) || is_mounted()
-    }
-
-    /// Whether the kubelet created this volume for the pod alone.
-    pub(crate) fn is_pod_owned(&self, uid: &str, path: &Path) -> bool {
-        path.starts_with(self.pod_directory(uid)) && !nfs::is_nfs_volume_path(path) && !bind::is_local_volume_path(path)
     }
 
     pub fn csi(&self) -> &csi::CsiVolumes {
