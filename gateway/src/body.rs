@@ -1,5 +1,5 @@
-//! Request bodies. A client's body can be retried on another endpoint as long as none of it has been read. Also a body
-//! wrapper that holds a guard until it is dropped.
+//! Request bodies. A client's body can be retried on another endpoint as long as none of it has been read, and a
+//! small one can be kept to send it again. Also a body wrapper that holds a guard until it is dropped.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,17 +8,21 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::task::AtomicWaker;
 use http::{HeaderMap, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, Either};
+use http_body_util::{BodyExt as _, BodyStream, Either, StreamBody};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 /// Chunks buffered for a mirror backend.
 const MIRROR_BUFFER_CHUNKS: usize = 64;
+
+/// The largest body that is kept to send it again.
+const MAX_KEPT_BYTES: u64 = 64 << 10;
 
 pub(crate) type BodyError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -38,6 +42,8 @@ pub(crate) struct IncomingBody {
     discards_rest: bool,
     /// Whether the client sends nothing until it gets the 100 Continue that the first read triggers.
     awaits_continue: bool,
+    /// What has been read, if the body is kept.
+    kept: Option<Vec<u8>>,
 }
 
 impl IncomingBody {
@@ -52,6 +58,7 @@ impl IncomingBody {
             // gRPC clients read while they send, and their streams may never end.
             discards_rest: !crate::headers::is_grpc(headers),
             awaits_continue: headers.contains_key(header::EXPECT),
+            kept: None,
         }
     }
 
@@ -61,7 +68,14 @@ impl IncomingBody {
             left: length,
             discards_rest: false,
             awaits_continue: false,
+            kept: None,
         }
+    }
+
+    /// Takes the place of a body that its reader must not get any more of.
+    fn withdrawn(reason: &'static str) -> Self {
+        let error = futures_util::stream::iter([Err(reason.into())]);
+        Self::buffered(StreamBody::new(error).boxed_unsync(), None)
     }
 }
 
@@ -97,7 +111,14 @@ impl Body for IncomingBody {
         };
         let frame = std::task::ready!(Pin::new(source).poll_frame(cx)).transpose()?;
         match frame.as_ref().and_then(Frame::data_ref) {
-            Some(data) => self.left = self.left.map(|left| left.saturating_sub(data.len() as u64)),
+            Some(data) => {
+                self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
+                if let Some(kept) = &mut self.kept {
+                    kept.extend_from_slice(data);
+                }
+                // A client may send more than it has announced.
+                self.kept.take_if(|kept| kept.len() as u64 > MAX_KEPT_BYTES);
+            }
             None => self.source = None,
         }
         Poll::Ready(frame.map(Ok))
@@ -229,6 +250,35 @@ impl RetryableBody {
         content.is_some_and(|content| content.has_started.load(Ordering::Acquire))
     }
 
+    /// Keeps what is read from now on, if the body is known to be small.
+    pub(crate) fn keep_if_small(&self) {
+        if let Some(content) = &self.0 {
+            let mut body = content.body.lock();
+            let is_small = body.size_hint().exact().is_some_and(|size| size <= MAX_KEPT_BYTES);
+            body.kept = is_small.then(Vec::new);
+        }
+    }
+
+    /// Whether it could be sent again after it has been read.
+    pub(crate) fn can_rewind(&self) -> bool {
+        self.0.as_ref().is_none_or(|content| content.body.lock().kept.is_some())
+    }
+
+    /// Starts a kept body over. The failed attempt may still be reading, so it is left with an error.
+    pub(crate) fn rewind(&mut self) {
+        let Some(content) = self.0.clone() else { return };
+        let mut body = content.body.lock();
+        let Some(kept) = body.kept.take() else { return };
+        let rest = std::mem::replace(&mut *body, IncomingBody::withdrawn("the request is sent again"));
+        drop(body);
+        content.sender.wake();
+        let length = kept.len() as u64 + rest.size_hint().lower();
+        let start = (!kept.is_empty()).then(|| Ok(Frame::data(Bytes::from(kept))));
+        let frames = futures_util::stream::iter(start).chain(BodyStream::new(rest));
+        let whole = IncomingBody::buffered(StreamBody::new(frames).boxed_unsync(), Some(length));
+        *self = Self::new(whole, length);
+    }
+
     /// Whether the client exceeded the size limit.
     pub(crate) fn is_too_large(&self) -> bool {
         let content = self.0.as_ref();
@@ -250,8 +300,7 @@ impl RetryableBody {
     /// Stops the upload to a backend that has rejected it and may never read the rest.
     pub(crate) fn abort(&self) {
         if let Some(content) = self.0.as_ref().filter(|_| !self.is_sent()) {
-            let error = futures_util::stream::iter([Err("the backend rejected the upload".into())]);
-            *content.body.lock() = IncomingBody::buffered(http_body_util::StreamBody::new(error).boxed_unsync(), None);
+            *content.body.lock() = IncomingBody::withdrawn("the backend rejected the upload");
             content.sender.wake();
         }
     }

@@ -34,6 +34,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Safely below the one minute after which many servers close idle connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// For a request that cannot be repeated if the endpoint is just closing the connection. gunicorn does so after two
+/// seconds and uvicorn after five, without announcing it.
+const UNREPEATABLE_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Idle connections per endpoint and worker.
 const MAX_IDLE_CONNECTIONS: usize = 256;
 
@@ -141,9 +144,14 @@ impl ConnectionPool {
         to: SocketAddr,
         mut request: Request<BackendBody>,
     ) -> Result<Response<PooledResponseBody>, SendFailure> {
+        let max_idle = if is_repeatable(&request) {
+            IDLE_TIMEOUT
+        } else {
+            UNREPEATABLE_IDLE_TIMEOUT
+        };
         loop {
             let may_reuse = request.extensions().get::<FreshConnection>().is_none();
-            let waiting = may_reuse.then(|| self.checkout_idle(to)).flatten();
+            let waiting = may_reuse.then(|| self.checkout_idle(to, max_idle)).flatten();
             let is_fresh = waiting.is_none();
             let mut taken = match waiting {
                 Some(taken) => taken,
@@ -285,12 +293,12 @@ impl ConnectionPool {
 
     /// Takes the most recently used connection, so that the others expire. A worker without connections borrows
     /// another's, so that low traffic needs few connections.
-    fn checkout_idle(self: &Arc<Self>, to: SocketAddr) -> Option<CheckedOutConnection> {
+    fn checkout_idle(self: &Arc<Self>, to: SocketAddr, max_idle: Duration) -> Option<CheckedOutConnection> {
         let mut all = self.own.lock();
         let (workers, worker) = (all.get_mut(&to)?, workers::current_index());
         let (worker, sender) = match workers.get_mut(worker) {
-            Some(own) if own.is_used() => (worker, own.pop_idle()?),
-            _ => (workers.iter_mut().enumerate()).find_map(|(worker, own)| Some((worker, own.pop_idle()?)))?,
+            Some(own) if own.is_used() => (worker, own.pop_idle(max_idle)?),
+            _ => (workers.iter_mut().enumerate()).find_map(|(worker, own)| Some((worker, own.pop_idle(max_idle)?)))?,
         };
         Some(self.mark_in_use(workers, (to, worker), sender))
     }
@@ -338,14 +346,25 @@ impl WorkerConnections {
         self.busy > 0 || !self.waiting.is_empty()
     }
 
-    fn pop_idle(&mut self) -> Option<http1::SendRequest<BackendBody>> {
+    /// A connection that has been idle for `max_idle` is closed, because the caller opens another in its place.
+    fn pop_idle(&mut self, max_idle: Duration) -> Option<http1::SendRequest<BackendBody>> {
         while let Some(last) = self.waiting.pop() {
-            if last.since.elapsed() < IDLE_TIMEOUT && !last.sender.is_closed() {
-                return Some(last.sender);
+            let idle = last.since.elapsed();
+            if idle < IDLE_TIMEOUT && !last.sender.is_closed() {
+                return (idle < max_idle).then_some(last.sender);
             }
         }
         None
     }
+}
+
+fn is_repeatable(request: &Request<BackendBody>) -> bool {
+    let can_rewind = match request.body() {
+        BackendBody::Empty => true,
+        BackendBody::Offered(body) => body.can_rewind(),
+        BackendBody::Copied(_) => false,
+    };
+    request.method().is_idempotent() && can_rewind
 }
 
 async fn connect_tcp(to: SocketAddr) -> std::io::Result<TcpStream> {

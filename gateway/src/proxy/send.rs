@@ -60,6 +60,11 @@ impl HttpProxy {
         let max_attempts = retry.map_or(DEFAULT_MAX_ATTEMPTS.min(order.len()), |retry| retry.attempts + 1);
         // Safe methods may be retried, as may anything under a route's retry policy.
         let is_safe = retry.is_some() || matches!(prepared.method, Method::GET | Method::HEAD | Method::OPTIONS);
+        // Other idempotent methods are repeated only if a reused connection was closed (RFC 9110 9.2.2).
+        let is_idempotent = prepared.method.is_idempotent();
+        if is_idempotent {
+            prepared.body.keep_if_small();
+        }
         let deadline = action.timeout.map(|timeout| Instant::now() + timeout);
         let time_left = || deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let mut headers = std::mem::take(&mut prepared.headers);
@@ -82,7 +87,7 @@ impl HttpProxy {
                 endpoint
             };
             outcome.endpoint = Some(endpoint);
-            let headers_copy = is_safe.then(|| headers.clone());
+            let headers_copy = (is_safe || is_idempotent).then(|| headers.clone());
             let mut request = prepared.attempt(headers, is_http2, BackendBody::Offered(prepared.body.clone()));
             if needs_fresh {
                 request.extensions_mut().insert(FreshConnection);
@@ -94,6 +99,7 @@ impl HttpProxy {
             let abandoned = || Box::pin(abandon_on_node_failure(service, endpoint, may_retry, &prepared.body));
             let result = await_response(sending, abandoned, &prepared.body, timeout, deadline.is_some()).await;
             let next_retry = retry.filter(|_| attempt + 1 < max_attempts && prepared.body.is_empty());
+            let mut was_closed = false;
             let unsent = match result {
                 Some(Ok(response)) => {
                     let status = response.status();
@@ -116,6 +122,7 @@ impl HttpProxy {
                     is_reused,
                 })) => {
                     was_stale = is_reused;
+                    was_closed = is_reused && !is_absent;
                     tracing::debug!(%endpoint, %error, "request to the endpoint failed");
                     if is_absent {
                         service
@@ -133,7 +140,10 @@ impl HttpProxy {
             if prepared.body.is_malformed() {
                 return Err(MALFORMED_BODY);
             }
-            headers = match (unsent, headers_copy) {
+            if was_closed {
+                prepared.body.rewind();
+            }
+            headers = match (unsent, headers_copy.filter(|_| is_safe || was_closed)) {
                 _ if prepared.body.has_started() => break,
                 (_, Some(headers_copy)) => headers_copy,
                 (Some(unsent), None) => recover_headers(*unsent),

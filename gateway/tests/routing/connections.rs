@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::io::{BufReader, Write as _};
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use http_body_util::{BodyExt as _, Empty, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
 use crate::access::ingress;
-use crate::backend::{cluster, read_body, read_head};
+use crate::backend::{cluster, digest, read_body, read_head};
 use crate::fixture::{connect, read_until, send_raw, start_backend};
 use crate::gateways::{CLASS, get, head};
 
@@ -79,20 +80,66 @@ fn backend_may_respond_before_the_request() {
     }
 }
 
-#[test]
-fn only_safe_requests_are_repeated_when_a_reused_connection_closes() {
-    let backend = start_backend("127.0.0.1", |stream| {
-        read_until(stream, "\r\n\r\n");
-        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
-        read_until(stream, "\r\n\r\n");
+/// Responds to a connection's first request with its body, and closes it when the second has arrived. Also returns the
+/// methods of the requests that it dropped.
+fn closing_backend() -> (SocketAddr, mpsc::Receiver<String>) {
+    let (dropped, methods) = mpsc::channel();
+    let address = start_backend("127.0.0.1", move |stream| {
+        let stream = stream.try_clone().unwrap();
+        let dropped = dropped.clone();
+        std::thread::spawn(move || {
+            let mut reader = BufReader::new(&stream);
+            let head = read_head(&mut reader)?;
+            let body = digest(&read_body(&mut reader, &head)?);
+            write!(
+                &stream,
+                "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
+                body.len()
+            )
+            .ok()?;
+            let (start, _) = read_head(&mut reader)?;
+            dropped.send(start.split(' ').next()?.to_owned()).ok()
+        });
     });
+    (address, methods)
+}
+
+/// Whether the backend got the request with its whole body.
+fn is_delivered(port: u16, method: &str, size: usize) -> bool {
+    let body: String = ('a'..='z').cycle().take(size).collect();
+    let request =
+        format!("{method} / HTTP/1.1\r\nHost: a.test\r\nConnection: close\r\nContent-Length: {size}\r\n\r\n{body}");
+    send_raw(port, &request).contains(&digest(body.as_bytes()))
+}
+
+#[test]
+fn only_idempotent_requests_are_repeated_when_a_reused_connection_closes() {
+    let (backend, dropped) = closing_backend();
     let mut world = cluster(&[ingress("web", "a.test/", TIMEOUT)], &[]);
     world.service("web", None, &[backend]);
     let gateway = world.serve();
-    for (method, status) in [("GET", "204"), ("GET", "204"), ("GET", "204"), ("POST", "502")] {
-        let response = send_raw(gateway.port.number(), &get("a.test", "/", "").replace("GET", method));
-        assert_eq!(head(&response).0, status, "{method}");
+    let port = gateway.port.number();
+    assert!(is_delivered(port, "GET", 0));
+    for (method, size) in [("GET", 0), ("DELETE", 0), ("PUT", 0), ("PUT", 10), ("PUT", 65_536)] {
+        assert!(is_delivered(port, method, size), "{method} {size}");
+        assert_eq!(dropped.try_recv().as_deref(), Ok(method));
     }
+    // On a slow host, it gets a new connection.
+    let was_delivered = is_delivered(port, "POST", 0);
+    assert_eq!(was_delivered, dropped.try_recv().is_err());
+}
+
+#[test]
+fn request_that_cannot_be_repeated_avoids_an_idle_connection() {
+    let (backend, dropped) = closing_backend();
+    let mut world = cluster(&[ingress("web", "a.test/", TIMEOUT)], &[]);
+    world.service("web", None, &[backend]);
+    let gateway = world.serve();
+    for (method, size) in [("GET", 0), ("POST", 10), ("PATCH", 0), ("PUT", 65_537)] {
+        assert!(is_delivered(gateway.port.number(), method, size), "{method}");
+        std::thread::sleep(Duration::from_millis(800));
+    }
+    assert_eq!(dropped.try_recv().ok(), None);
 }
 
 #[test]

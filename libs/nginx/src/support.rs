@@ -190,11 +190,15 @@ pub const ANNOTATIONS: &[(&str, AnnotationSupport)] = &[
     ("proxy-max-temp-file-size", NotNeeded(NO_BUFFERING)),
     (
         "proxy-next-upstream",
-        NotNeeded("unsent requests are retried on another pod; sent ones only for GET, HEAD and OPTIONS"),
+        NotNeeded(
+            "unsent requests are retried on another pod; sent ones for GET, HEAD and OPTIONS, and for PUT and DELETE if a reused connection closes",
+        ),
     ),
     (
         "proxy-next-upstream-timeout",
-        NotNeeded("unsent requests are retried on another pod; sent ones only for GET, HEAD and OPTIONS"),
+        NotNeeded(
+            "unsent requests are retried on another pod; sent ones for GET, HEAD and OPTIONS, and for PUT and DELETE if a reused connection closes",
+        ),
     ),
     ("proxy-next-upstream-tries", NotNeeded("up to three pods are tried")),
     (
