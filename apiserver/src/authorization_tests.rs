@@ -166,6 +166,7 @@ impl InMemoryServer {
         let signer = JwtSigner::from_pem(key.as_bytes()).unwrap();
         let shutdown = Shutdown::new();
         let state = Arc::new(ServerState {
+            streams: endpoints::revocation::StreamMonitors::default(),
             members: Box::new(|| Ok(Vec::new())),
             registry: registry.clone(),
             authenticator: Arc::new(FixedUserAuthenticator),

@@ -196,6 +196,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
             AuthenticatorChain::new(tls.clone(), chain, config.aggregation.request_header.as_ref())?
                 .with_metrics(&metrics.registry)?,
         ),
+        streams: endpoints::revocation::StreamMonitors::default(),
         auditor: config.audit.start(&outgoing, &metrics.registry, &shutdown)?,
         started: Arc::new(AtomicBool::new(false)),
         health: checks,

@@ -27,13 +27,22 @@ struct StreamState<T> {
 impl<T: Send + 'static> ExpiringStream<T> {
     /// After `limit`, the stream yields `last` instead of its remaining items, and ends.
     pub(crate) fn new(items: impl Stream<Item = T> + Send + 'static, limit: Duration, last: Option<T>) -> Self {
+        Self::until(items, tokio::time::sleep(limit), last)
+    }
+
+    /// Once `end` completes, the stream yields `last` instead of its remaining items, and ends.
+    pub(crate) fn until(
+        items: impl Stream<Item = T> + Send + 'static,
+        end: impl Future<Output = ()> + Send + 'static,
+        last: Option<T>,
+    ) -> Self {
         let state = Arc::new(Mutex::new(StreamState {
             items: items.boxed(),
             reader: None,
         }));
         let weak = Arc::downgrade(&state);
         let timer = daemon::spawn(async move {
-            tokio::time::sleep(limit).await;
+            end.await;
             if let Some(state) = weak.upgrade() {
                 let mut state = state.lock();
                 state.items = stream::iter(last).boxed();

@@ -10,6 +10,7 @@ pub mod flowcontrol;
 pub mod grpc;
 pub mod http;
 mod proxy;
+pub mod revocation;
 mod series;
 mod streams;
 mod tenant_turns;

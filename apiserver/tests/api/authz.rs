@@ -13,7 +13,7 @@ use crate::{MAPS, TestApiServer, TestClient, TestPki};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-async fn eventually(what: &str, mut check: impl AsyncFnMut() -> bool) {
+pub(super) async fn eventually(what: &str, mut check: impl AsyncFnMut() -> bool) {
     let timeout = Instant::now() + Duration::from_secs(30);
     while !check().await {
         assert!(Instant::now() < timeout, "{what}");

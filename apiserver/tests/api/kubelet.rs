@@ -35,11 +35,14 @@ impl Node for EchoKubelet {
     type AttachStream = Outputs<ExecOutput>;
     type PortForwardStream = Outputs<PortForwardOutput>;
 
-    async fn logs(&self, _: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+    async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let (lines, stream) = mpsc::channel(2);
         for line in ["one\n", "two\n"] {
             let data = Bytes::from_static(line.as_bytes());
             lines.try_send(Ok(LogsReply { data })).unwrap();
+        }
+        if request.get_ref().follow {
+            tokio::spawn(async move { lines.closed().await });
         }
         Ok(Response::new(ReceiverStream::new(stream)))
     }

@@ -31,6 +31,7 @@ mod policies;
 mod proxies;
 mod reads;
 mod remote;
+mod revocation;
 mod scopes;
 mod stolen_node;
 mod streams;

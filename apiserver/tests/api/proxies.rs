@@ -16,7 +16,7 @@ use types::body::full;
 use crate::{TestApiServer, TestClient, pod};
 
 /// A non-loopback address of this host, since the proxy rejects loopback. Connecting a UDP socket sends nothing.
-fn own_address() -> Option<IpAddr> {
+pub(super) fn own_address() -> Option<IpAddr> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect("192.0.2.1:9").ok()?;
     socket
@@ -28,7 +28,7 @@ fn own_address() -> Option<IpAddr> {
 
 /// A plain HTTP/1.1 server that serves a page, redirects `/moved`, and echoes after an upgrade, reporting the
 /// subprotocols it was offered.
-async fn backend(ip: IpAddr) -> SocketAddr {
+pub(super) async fn backend(ip: IpAddr) -> SocketAddr {
     let listener = tokio::net::TcpListener::bind((ip, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {

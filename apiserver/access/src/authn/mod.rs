@@ -42,7 +42,7 @@ use tokens::{TokenChain, authenticated};
 /// time.
 const CERTIFICATE_TTL: Duration = Duration::from_secs(10);
 /// The user `extra` key that identifies the credential in the audit log.
-pub(crate) const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+pub const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 /// Kubernetes' OID for the user's UID in a certificate subject.
 const UID: &str = "1.3.6.1.4.1.57683.2";
 /// Upstream's buckets, from now to a year.
@@ -138,7 +138,7 @@ impl AuthenticatorChain {
             unauthorized()
         })?;
         let leaf = chain.first().ok_or_else(unauthorized)?;
-        let id = format!("X509SHA256={:x}", Sha256::digest(leaf));
+        let id = certificate_id(leaf);
         let user = authenticated(UserInfo {
             name: identity.user,
             uid: uid_of(leaf).map_err(|why| {
@@ -175,6 +175,11 @@ impl AuthenticatorChain {
             }
         }
     }
+}
+
+/// The value of [`CREDENTIAL_ID`] for the user of a certificate.
+pub fn certificate_id(leaf: &CertificateDer<'_>) -> String {
+    format!("X509SHA256={:x}", Sha256::digest(leaf))
 }
 
 /// The optional UID in a certificate's subject.

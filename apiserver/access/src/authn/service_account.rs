@@ -156,7 +156,11 @@ impl ServiceAccountTokens {
     }
 
     /// Checks that the account exists with the same UID.
-    async fn check_account(&self, namespace: &str, name: &str, uid: &str) -> Result<(), String> {
+    ///
+    /// # Errors
+    ///
+    /// Why its tokens are invalid.
+    pub async fn check_account(&self, namespace: &str, name: &str, uid: &str) -> Result<(), String> {
         let object = self.object("serviceaccounts", namespace, name).await;
         let object = object.map_err(|error| error.message)?;
         let object = object.ok_or_else(|| format!("serviceaccounts {name:?} not found"))?;

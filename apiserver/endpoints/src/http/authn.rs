@@ -14,17 +14,17 @@ use super::ServerState;
 use super::body::{Request, Response};
 use super::layer::Next;
 use super::router::{info, is_grpc, user};
-use crate::console;
+use crate::{console, revocation};
 
 const CERTIFICATE_IGNORED: &str =
     " (the client certificate was ignored because this is a cross-site request from a browser; use a bearer token)";
 
-/// Adds an `Arc<UserInfo>` to the request; 401 for bad credentials.
+/// Adds an `Arc<UserInfo>` to the request; 401 for bad credentials, and 403 for those of a removed node.
 pub(crate) async fn authenticate(state: Arc<ServerState>, mut request: Request, next: Next) -> Result<Response, Error> {
     if let Some(console::page::PageUser(user)) = request.extensions_mut().remove() {
         audit::received(&user);
         request.extensions_mut().insert(user);
-        return next.run(request).await;
+        return revocation::enforce(&state, request, next).await;
     }
     let peer = request.extensions().get::<TlsPeer>();
     let certificates: &[_] = peer.map_or(&[], |peer| &peer.certificates);
@@ -62,7 +62,7 @@ pub(crate) async fn authenticate(state: Arc<ServerState>, mut request: Request, 
     audit::received(&user);
     websocket::strip_token(request.headers_mut());
     request.extensions_mut().insert(Arc::new(user));
-    next.run(request).await.map_err(explain)
+    revocation::enforce(&state, request, next).await.map_err(explain)
 }
 
 /// Replaces the user with the impersonated one; 403 if not allowed.

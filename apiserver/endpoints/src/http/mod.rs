@@ -47,12 +47,15 @@ use crate::console::Console;
 use crate::explanations::Explanations;
 use crate::flowcontrol::FlowControl;
 use crate::grpc::GrpcServices;
+use crate::revocation::StreamMonitors;
 use crate::usage::UsageCollector;
 
 /// State shared by the handlers.
 pub struct ServerState {
     pub registry: Arc<Registry>,
     pub authenticator: Arc<dyn Authenticator>,
+    /// Ends the streams of revoked credentials.
+    pub streams: StreamMonitors,
     /// False until bootstrap is done. Only health and Raft requests are served before.
     pub started: Arc<AtomicBool>,
     /// Records requests if auditing is enabled.

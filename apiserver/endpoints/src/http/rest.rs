@@ -31,6 +31,7 @@ use super::router::info;
 use super::{ServerState, estimate, list, logs, render, upstream_kubelet, watch};
 use crate::calls::{self, CallResult, PatchOperation, WriteBody};
 use crate::proxy::{self, targets};
+use crate::revocation::ClientUpgrade;
 use crate::streams;
 use crate::streams::log_socket::LogSocket;
 
@@ -50,7 +51,7 @@ struct RestCall {
     format: ResponseFormat,
     body: Bytes,
     /// Present if the connection can be upgraded.
-    upgrade: Option<OnUpgrade>,
+    upgrade: Option<ClientUpgrade>,
 }
 
 /// Handles an authorized request.
@@ -96,6 +97,8 @@ pub(crate) async fn handle(
             protobuf: access.kind.custom().is_none() || access.attributes.subresource == "scale",
         },
     )?;
+    let can_upgrade = request.extensions().get::<OnUpgrade>().is_some();
+    let upgrade = can_upgrade.then(|| ClientUpgrade::of(&mut request));
     let (mut parts, body) = request.into_parts();
     let reads = matches!(access.attributes.verb.as_str(), "get" | "list" | "watch");
     let mut meter = state.registry.uploads().meter(access.user.clone());
@@ -121,7 +124,7 @@ pub(crate) async fn handle(
         headers: parts.headers,
         format,
         body,
-        upgrade: parts.extensions.remove(),
+        upgrade,
     };
     let deprecated = deprecation(&call.access.kind.info).map(str::to_owned);
     let custom = call.access.kind.custom();

@@ -14,8 +14,6 @@ use discovery::columns;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use http::{HeaderMap, StatusCode};
-use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use rand::Rng;
 use registry::ServedResource;
@@ -32,6 +30,7 @@ use super::metrics::{GaugeGuard, WatchMeter};
 use super::negotiate::{ResponseForm, ResponseFormat};
 use super::{gzip_stream, render};
 use crate::expiring::ExpiringStream;
+use crate::revocation::ClientUpgrade;
 
 /// Upstream sends a bookmark about every minute.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
@@ -121,14 +120,14 @@ pub(crate) fn websocket_response(
     frames: impl Stream<Item = Bytes> + Send + 'static,
     format: ResponseFormat,
     headers: &HeaderMap,
-    upgrade: OnUpgrade,
+    upgrade: ClientUpgrade,
 ) -> Result<Response, Error> {
     let response = upgrade::accept_plain_websocket(headers).map_err(|error| Error::bad_request(error.to_string()))?;
     let text = format.encoding != Encoding::Protobuf;
     let messages = frames.flat_map(move |frame| futures_util::stream::iter(split(frame, text)));
     daemon::spawn(async move {
-        match upgrade.await {
-            Ok(connection) => websocket::send_each(TokioIo::new(connection), text, messages).await,
+        match upgrade.connection().await {
+            Ok(connection) => websocket::send_each(connection, text, messages).await,
             Err(error) => tracing::debug!(%error, "connection not upgraded"),
         }
     });

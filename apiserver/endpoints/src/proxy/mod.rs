@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::http::ServerState;
 use crate::http::body::{self, Body, BodyError, Request, Response, full};
 use crate::http::request_info::RequestInfo;
+use crate::revocation::ClientUpgrade;
 use api::Error;
 use daemon::hop_headers;
 use daemon::http::TlsPeer;
@@ -55,7 +56,7 @@ pub(crate) async fn forward(
     hop: ProxyTarget,
 ) -> Result<Response, Error> {
     let upgrades = hop_headers::wants_upgrade(request.headers());
-    let client = upgrades.then(|| hyper::upgrade::on(&mut request));
+    let client = upgrades.then(|| ClientUpgrade::of(&mut request));
     let peer = request
         .extensions()
         .get::<TlsPeer>()
@@ -85,8 +86,8 @@ pub(crate) async fn forward(
     daemon::spawn(async move {
         let _counted = state.metrics.long_running(&state.registry, &info);
         let splice = async {
-            let (client, backend) = tokio::try_join!(client, backend)?;
-            let copied = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(backend)).await;
+            let (mut client, backend) = tokio::try_join!(client.connection(), backend)?;
+            let copied = tokio::io::copy_bidirectional(&mut client, &mut TokioIo::new(backend)).await;
             copied.map(drop).map_err(BodyError::from)
         };
         if let Some(Err(error)) = state.shutdown.run_until(splice).await {

@@ -21,6 +21,7 @@ use crate::http::kubelet_clients::counted_input;
 use crate::http::logs::{container, kubelet, node, node_error, pod};
 use crate::http::query::Query;
 use crate::http::request_info::RequestInfo;
+use crate::revocation::ClientUpgrade;
 
 /// Capacity of the message queue to the kubelet.
 const QUEUE: usize = 16;
@@ -83,7 +84,7 @@ pub(crate) async fn handle(
         }) => {}
         _ => return Err(Error::internal(format!("kubelet of node {node:?} aborted the call"))),
     }
-    let upgrade = hyper::upgrade::on(&mut request);
+    let upgrade = ClientUpgrade::of(&mut request);
     let (transport, protocol) = (accepted.transport, accepted.protocol);
     Ok(switch_protocols(
         state,

@@ -10,13 +10,12 @@ use futures_util::StreamExt;
 use futures_util::stream::once;
 use http::StatusCode;
 use http_body_util::BodyExt;
-use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use streaming::upgrade::{AcceptedUpgrade, is_upgrade};
 use streaming::websocket;
 
 use super::accept;
 use crate::http::body::{Request, Response, full};
+use crate::revocation::ClientUpgrade;
 
 /// With this subprotocol, messages are text.
 const BASE64: &str = "base64.binary.k8s.io";
@@ -25,7 +24,7 @@ const PROTOCOLS: &[&str] = &["binary.k8s.io", BASE64, ""];
 
 pub(crate) struct LogSocket {
     accepted: AcceptedUpgrade,
-    upgrade: OnUpgrade,
+    upgrade: ClientUpgrade,
 }
 
 impl LogSocket {
@@ -39,7 +38,7 @@ impl LogSocket {
             return Ok(None);
         }
         let accepted = accept(request.headers(), &[], PROTOCOLS)?;
-        let upgrade = hyper::upgrade::on(request);
+        let upgrade = ClientUpgrade::of(request);
         Ok(Some(Self { accepted, upgrade }))
     }
 
@@ -61,8 +60,8 @@ impl LogSocket {
         let upgrade = self.upgrade;
         // The task ends with the body. A followed log ends at server shutdown.
         daemon::spawn(async move {
-            match upgrade.await {
-                Ok(connection) => websocket::send_each(TokioIo::new(connection), text, messages).await,
+            match upgrade.connection().await {
+                Ok(connection) => websocket::send_each(connection, text, messages).await,
                 Err(error) => tracing::debug!(%error, "connection not upgraded"),
             }
         });

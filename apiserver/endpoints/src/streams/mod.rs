@@ -2,7 +2,8 @@
 //! over WebSocket ([`log_socket`]).
 //!
 //! The kubelet is called before the connection is upgraded, so that a missing pod or a container that is not running is
-//! an ordinary error. No state is kept: a stream ends when either side closes or the server stops.
+//! an ordinary error. No state is kept: a stream ends when either side closes, the server stops or its credential
+//! is revoked.
 
 mod command;
 pub(crate) mod log_socket;
@@ -13,8 +14,6 @@ use std::sync::Arc;
 
 use api::Error;
 use http::HeaderMap;
-use hyper::upgrade::{OnUpgrade, Upgraded};
-use hyper_util::rt::TokioIo;
 use registry::AuthorizedRequest;
 use registry::admission::{AdmissionOperation, AdmissionOptions};
 use serde_json::{Value, json};
@@ -26,6 +25,7 @@ use crate::http::query::Query;
 use crate::http::request_info::RequestInfo;
 use crate::http::upstream_kubelet;
 use crate::proxy;
+use crate::revocation::{ClientConnection, ClientUpgrade};
 
 /// Whether this module serves the subresource.
 pub(crate) fn serves(subresource: &str) -> bool {
@@ -116,8 +116,8 @@ fn switch_protocols<F>(
     state: Arc<ServerState>,
     info: Arc<RequestInfo>,
     accepted: &AcceptedUpgrade,
-    upgrade: OnUpgrade,
-    serve: impl FnOnce(TokioIo<Upgraded>) -> F + Send + 'static,
+    upgrade: ClientUpgrade,
+    serve: impl FnOnce(ClientConnection) -> F + Send + 'static,
 ) -> Response
 where
     F: Future<Output = ()> + Send + 'static,
@@ -125,8 +125,8 @@ where
     daemon::spawn(async move {
         let _counted = state.metrics.long_running(&state.registry, &info);
         let run = async {
-            match upgrade.await {
-                Ok(connection) => serve(TokioIo::new(connection)).await,
+            match upgrade.connection().await {
+                Ok(connection) => serve(connection).await,
                 Err(error) => tracing::debug!(%error, "connection not upgraded"),
             }
         };

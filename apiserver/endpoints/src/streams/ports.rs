@@ -20,6 +20,7 @@ use crate::http::body::{Request, Response};
 use crate::http::kubelet_clients::{StreamPermit, counted_input};
 use crate::http::logs::{kubelet, pod};
 use crate::http::request_info::RequestInfo;
+use crate::revocation::ClientUpgrade;
 
 /// Capacity of each connection's message queue to the kubelet.
 const QUEUE: usize = 16;
@@ -56,7 +57,7 @@ pub(crate) async fn handle(
         pod_uid: meta::text(&pod, "uid").to_owned(),
         port: 0,
     };
-    let upgrade = hyper::upgrade::on(&mut request);
+    let upgrade = ClientUpgrade::of(&mut request);
     let (transport, protocol) = (accepted.transport, accepted.protocol);
     Ok(switch_protocols(
         state,

@@ -1,4 +1,4 @@
-//! `keelson node remove`: drains a node, deletes it, and prevents it from registering again.
+//! `keelson node remove`: drains a node, deletes it, and revokes its access to the API.
 
 use std::time::Duration;
 
@@ -11,15 +11,25 @@ use crate::system::output;
 
 const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
 const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
-/// The name prefix of the policy that blocks a removed node. kube-controller-manager deletes the policy when the node
-/// joins again.
+/// The name prefix of the policy and the binding that block a removed node. While the binding exists, kube-apiserver
+/// refuses all of the node's requests; up to 0.3.0, it only applies the policy. kube-controller-manager deletes both when
+/// the node joins again.
 const BLOCK_POLICY_PREFIX: &str = "keelson-removed-";
 
-/// Removes the node `name` and returns whether it existed. A ready node is drained first, unless `forced`.
+/// Removes the node `name`. A ready node is drained first, unless `forced`. Returns false if there is no such Node, unless
+/// `forced`: the host of a Node that was deleted with kubectl still has valid credentials.
 pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration) -> Result<bool> {
     let path = format!("/api/v1/nodes/{name}");
     let node = match api.get(&path).await {
-        Err(error) if api::is_not_found(&error) => return Ok(false),
+        Err(error) if api::is_not_found(&error) => {
+            if forced {
+                block_registration(api, name).await?;
+                output::line(format_args!(
+                    "there is no Node named {name}; the API now refuses any host with that name until it joins again"
+                ));
+            }
+            return Ok(forced);
+        }
         node => node?,
     };
     let delete = async || {
@@ -27,7 +37,11 @@ pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration
         api.delete(&path).await
     };
     if forced || !workloads::has_condition(&node, "Ready") {
-        return delete().await;
+        let existed = delete().await?;
+        output::line(format_args!(
+            "any pods on {name} keep running until you reset it or power it off"
+        ));
+        return Ok(existed);
     }
     api.patch(&path, &json!({ "spec": { "unschedulable": true } })).await?;
     let cordoned = |error: anyhow::Error, remedy: &str| anyhow!("{error:#}; {name} remains cordoned; {remedy}");
@@ -67,7 +81,7 @@ pub async fn ensure_known(api: &ApiClient, name: &str) -> Result<()> {
     bail!("node {name} not found; see `kubectl get nodes`")
 }
 
-/// Blocks the node from registering again, since its certificate is still valid.
+/// Blocks the node, since its certificate is still valid.
 async fn block_registration(api: &ApiClient, node: &str) -> Result<()> {
     for (collection, object) in [(POLICIES, policy(node)), (BINDINGS, binding(node))] {
         match api.create(collection, &object).await {
@@ -78,7 +92,7 @@ async fn block_registration(api: &ApiClient, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// Allows the node to register again.
+/// Allows the node to use the API again.
 pub async fn unblock_registration(api: &ApiClient, node: &str) -> Result<()> {
     for collection in [BINDINGS, POLICIES] {
         api.delete(&format!("{collection}/{BLOCK_POLICY_PREFIX}{node}")).await?;

@@ -1,0 +1,130 @@
+//! Ends the access of revoked credentials: those of a removed node, a deleted ServiceAccount or a CA that was rotated
+//! out.
+//!
+//! A stream is authenticated only when it opens. While a credential has streams, one task checks it periodically
+//! against this server's replica, so no server needs to tell another.
+
+mod credential;
+mod upgrade;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Error;
+use daemon::hop_headers;
+use futures_util::FutureExt;
+use http_body::Body as _;
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use parking_lot::Mutex;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use crate::expiring::ExpiringStream;
+use crate::http::ServerState;
+use crate::http::body::{Body, BodyError, Request, Response};
+use crate::http::layer::Next;
+use crate::http::router::{info, is_grpc, user};
+use credential::Credential;
+pub(crate) use upgrade::{ClientConnection, ClientUpgrade};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Verifying a certificate costs far more than a lookup in the store.
+const CHECKS_PER_VERIFICATION: u64 = 15;
+const REVOKED: &str = "the credentials of this request were revoked";
+
+/// The credentials that have open streams.
+#[derive(Default)]
+pub struct StreamMonitors(Mutex<HashMap<Credential, Revocation>>);
+
+/// Held by each stream of a credential. Its monitor stops when none is left.
+#[derive(Clone, Default)]
+struct Revocation(Arc<CancellationToken>);
+
+impl Revocation {
+    fn signal(&self) -> WaitForCancellationFutureOwned {
+        CancellationToken::clone(&self.0).cancelled_owned()
+    }
+
+    async fn wait(self) {
+        self.0.cancelled().await;
+    }
+}
+
+/// Runs an authenticated request, REST or gRPC, for as long as its credential is valid.
+///
+/// # Errors
+///
+/// 403 for a removed node, and 401 if the credential is revoked before the response begins.
+pub(crate) async fn enforce(state: &Arc<ServerState>, mut request: Request, next: Next) -> Result<Response, Error> {
+    let user = user(&request);
+    credential::check_node(state, &user).await?;
+    let Some(credential) = is_stream(&request).then(|| Credential::of(&user, &request)).flatten() else {
+        return next.run(request).await;
+    };
+    let revocation = subscribe(state, credential);
+    request.extensions_mut().insert(revocation.clone());
+    // Boxed, so that the futures of ordinary requests stay small.
+    let response = tokio::select! {
+        response = next.run(request) => response?,
+        () = revocation.clone().wait().boxed() => return Err(Error::unauthorized(REVOKED)),
+    };
+    Ok(response.map(|body| until_revoked(body, revocation)))
+}
+
+fn is_stream(request: &Request) -> bool {
+    if is_grpc(request) {
+        return request.uri().path().ends_with("/Watch");
+    }
+    // An extension API server may upgrade any request.
+    info(request).is_long_running() || hop_headers::wants_upgrade(request.headers())
+}
+
+/// Ends with an error, so that a log or a download that was cut off does not look complete.
+fn until_revoked(body: Body, revocation: Revocation) -> Body {
+    if body.is_end_stream() || body.size_hint().exact().is_some() {
+        return body;
+    }
+    let last = Err(BodyError::from(REVOKED));
+    let frames = ExpiringStream::until(BodyStream::new(body), revocation.wait(), Some(last));
+    StreamBody::new(frames).boxed_unsync()
+}
+
+fn subscribe(state: &Arc<ServerState>, credential: Credential) -> Revocation {
+    let mut monitors = state.streams.0.lock();
+    let revocation = monitors.entry(credential).or_insert_with_key(|credential| {
+        let state = state.clone();
+        let credential = credential.clone();
+        daemon::spawn(async move { state.shutdown.run_until(monitor(&state, &credential)).await });
+        Revocation::default()
+    });
+    revocation.clone()
+}
+
+async fn monitor(state: &ServerState, credential: &Credential) {
+    for round in 1_u64.. {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let mut validity = credential.check_store(state).await;
+        if validity.is_ok() && round.is_multiple_of(CHECKS_PER_VERIFICATION) {
+            validity = credential.check_certificate(state).await;
+        }
+        let mut monitors = state.streams.0.lock();
+        let Some(Revocation(token)) = monitors.get(credential) else {
+            return;
+        };
+        let has_streams = Arc::strong_count(token) > 1;
+        match validity {
+            Ok(()) if has_streams => continue,
+            Err(error) if has_streams => {
+                tracing::info!(
+                    user = credential.user,
+                    why = error.message,
+                    "ending the user's open streams"
+                );
+                token.cancel();
+            }
+            _ => {}
+        }
+        monitors.remove(credential);
+        return;
+    }
+}
