@@ -116,6 +116,17 @@ async fn approve(
         if !is_authorized(client, &request, permission).await? {
             continue;
         }
+        let has_node = |node: &str| caches.nodes.get(&ObjectKey::new("", node)).is_some();
+        if let Some(node) = absent_requester(&request, has_node, || caches.signing_requests.list()) {
+            // The Node may be new to the cache. The delay doubles with each attempt.
+            let created = request.metadata.creation_timestamp.as_ref();
+            let age = created.map_or(PENDING_TTL, |time| elapsed(time.0, Timestamp::now()));
+            tracing::warn!(
+                request = key.name,
+                "not approved while there is no Node {node}; start its kubelet, or join the host again"
+            );
+            return Ok(Action::RequeueAfter(age.max(Duration::from_secs(2))));
+        }
         if let Some(foreign_name) = names::find_foreign_name(&wanted, &ReservedAddresses::from_caches(caches)) {
             tracing::warn!(request = key.name, "not auto-approved: {foreign_name}");
             return Ok(Action::Done);
@@ -156,6 +167,30 @@ async fn approve(
         return Ok(Action::Done);
     }
     Ok(Action::Done)
+}
+
+/// The requester, if it is a node that is neither in the cluster nor joining it.
+fn absent_requester(
+    request: &CertificateSigningRequest,
+    has_node: impl FnOnce(&str) -> bool,
+    all_requests: impl FnOnce() -> Vec<Arc<CertificateSigningRequest>>,
+) -> Option<&str> {
+    let node = requesting_node(request)?;
+    let is_known = has_node(node) || all_requests().iter().any(|other| admits(other, node));
+    (!is_known).then_some(node)
+}
+
+fn requesting_node(request: &CertificateSigningRequest) -> Option<&str> {
+    request.spec.username.as_deref()?.strip_prefix(rules::NODE_USER_PREFIX)
+}
+
+/// Whether the request has issued the node's first certificate, as opposed to a renewal. A joining host requests its
+/// other certificates before it has a Node, which it can do for the [`DECIDED_TTL`] of this request.
+fn admits(request: &CertificateSigningRequest, node: &str) -> bool {
+    certificate(request).is_some()
+        && requesting_node(request).is_none()
+        && request.spec.signer_name == rules::KUBELET_CLIENT_SIGNER
+        && ParsedCsr::parse(&request.spec.request.0).is_ok_and(|wanted| wanted.node() == Some(node))
 }
 
 /// How long a node still counts as alive, based on its Lease. A bootstrap token must not let a host impersonate a live
@@ -495,5 +530,35 @@ mod tests {
         assert_eq!(time_to_live(&approved, now()), Duration::from_secs(23 * 3600));
         approved.status.get_or_insert_default().certificate = Some(ByteString(b"x".to_vec()));
         assert_eq!(time_to_live(&approved, now()), Duration::ZERO);
+    }
+
+    #[test]
+    fn node_must_exist_or_be_joining_to_request_certificates() {
+        const NODE: &str = "system:node:one";
+        const TOKEN: &str = "system:bootstrap:abcdef";
+        let kubelet_request = |requester: &str, subject: &str, is_issued: bool| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, subject);
+            let csr = params.serialize_request(&KeyPair::generate().unwrap()).unwrap();
+            let mut request = CertificateSigningRequest::default();
+            request.spec.request = ByteString(csr.pem().unwrap().into_bytes());
+            request.spec.signer_name = rules::KUBELET_CLIENT_SIGNER.into();
+            request.spec.username = Some(requester.into());
+            request.status.get_or_insert_default().certificate = is_issued.then(|| ByteString(b"x".to_vec()));
+            request
+        };
+        for (requester, node, earlier, expected) in [
+            (NODE, "one", (NODE, NODE, true), None),
+            (NODE, "two", (TOKEN, NODE, true), None),
+            (TOKEN, "two", (TOKEN, NODE, false), None),
+            (NODE, "two", (NODE, NODE, true), Some("one")),
+            (NODE, "two", (TOKEN, NODE, false), Some("one")),
+            (NODE, "two", (TOKEN, "system:node:two", true), Some("one")),
+        ] {
+            let request = kubelet_request(requester, NODE, false);
+            let all = || vec![Arc::new(kubelet_request(earlier.0, earlier.1, earlier.2))];
+            let absent = absent_requester(&request, |name| name == node, all);
+            assert_eq!(absent, expected, "{requester} {node} {earlier:?}");
+        }
     }
 }

@@ -19,7 +19,7 @@ pub(crate) const KUBELET_CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-cli
 pub(crate) const KUBELET_SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 /// No guarantees; for old clusters.
 pub(crate) const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
-const NODE_USER_PREFIX: &str = "system:node:";
+pub(super) const NODE_USER_PREFIX: &str = "system:node:";
 const NODES_GROUP: &str = "system:nodes";
 /// The user and the group of every kube-proxy.
 const PROXY: (&str, &str) = ("system:kube-proxy", "system:node-proxier");
