@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use registry::memory::tenant;
 use tokio::sync::Semaphore;
 use types::access::UserInfo;
 
@@ -12,15 +13,9 @@ pub(crate) struct TenantTurns(Mutex<HashMap<(String, String), Weak<Semaphore>>>)
 
 impl TenantTurns {
     pub(crate) fn of(&self, user: &UserInfo, kind: &str) -> Arc<Semaphore> {
-        // A tenant can create any number of service accounts, so those of a namespace count as one user.
-        let account = user
-            .name
-            .rsplit_once(':')
-            .filter(|_| user.name.starts_with("system:serviceaccount:"));
-        let tenant = account.map_or(&*user.name, |(namespace, _)| namespace);
         let mut turns = self.0.lock();
         turns.retain(|_, turn| turn.strong_count() > 0);
-        let entry = turns.entry((tenant.into(), kind.into())).or_default();
+        let entry = turns.entry((tenant(user).into(), kind.into())).or_default();
         let turn = entry.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(1)));
         *entry = Arc::downgrade(&turn);
         turn

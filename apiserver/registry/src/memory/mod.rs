@@ -218,9 +218,10 @@ fn estimate_entry(access: &AuthorizedRequest, entry: &StoreEntry) -> usize {
 }
 
 /// The tenant that a request counts against. All service accounts of a namespace share one, since a tenant can create
-/// any number of them.
-fn tenant(user: &UserInfo) -> &str {
+/// any number of them. Those of `keelson user` are people, whom only an administrator can add.
+pub fn tenant(user: &UserInfo) -> &str {
     match user.name.rsplit_once(':') {
+        Some(("system:serviceaccount:keelson-users", _)) => &user.name,
         Some((namespace, _)) if namespace.starts_with("system:serviceaccount:") => namespace,
         _ => &user.name,
     }
@@ -241,6 +242,28 @@ mod tests {
             [("a", 1, 10, 10), ("a", 1, 20, 10), ("a", 2, 30, 30), ("b", 2, 40, 40)]
         {
             assert_eq!(memory.estimate(&key.into(), revision, || scanned), expected);
+        }
+    }
+
+    #[test]
+    fn accounts_of_a_namespace_are_one_tenant_unless_they_are_users() {
+        for (name, expected) in [
+            ("system:serviceaccount:shop:a", "system:serviceaccount:shop"),
+            (
+                "system:serviceaccount:keelson-users:jane",
+                "system:serviceaccount:keelson-users:jane",
+            ),
+            (
+                "system:serviceaccount:keelson-users-2:a",
+                "system:serviceaccount:keelson-users-2",
+            ),
+            ("oidc:jane", "oidc:jane"),
+        ] {
+            let user = UserInfo {
+                name: name.into(),
+                ..UserInfo::default()
+            };
+            assert_eq!(tenant(&user), expected);
         }
     }
 }
