@@ -306,11 +306,12 @@ async fn kube_proxy_sees_only_redacted_pods() {
 #[tokio::test(flavor = "multi_thread")]
 async fn constrained_impersonation_gets_no_page_ticket() {
     let (server, admin) = TestApiServer::start().await;
+    let proxy = json!({"apiGroups": [""], "resources": ["pods/proxy"], "verbs": ["get"]});
     let rule = json!({"apiGroups": ["authentication.k8s.io"], "resources": ["users", "selfsubjectreviews"],
         "verbs": ["impersonate:user-info", "impersonate-on:user-info:create"]});
-    let role = json!({"metadata": {"name": "r"}, "rules": [rule]});
+    let role = json!({"metadata": {"name": "r"}, "rules": [rule, proxy]});
     let binding = json!({"metadata": {"name": "r"}, "roleRef": {"kind": "ClusterRole", "name": "r"},
-        "subjects": [{"kind": "User", "name": "bob"}]});
+        "subjects": [{"kind": "User", "name": "bob"}, {"kind": "User", "name": "amy"}]});
     for (resource, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
         admin
             .create(&format!("/apis/rbac.authorization.k8s.io/v1/{resource}"), object)

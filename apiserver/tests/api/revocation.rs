@@ -259,3 +259,23 @@ async fn streams_end_when_their_ca_is_no_longer_trusted() {
     unaffected.line_with("later").await;
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn page_url_needs_the_permission_and_ends_with_its_account() {
+    let (server, admin) = TestApiServer::start().await;
+    let kim = add_account(&admin, "kim").await;
+    let request = format!("POST /console/pages?target={POD}/proxy");
+    let headers = "content-type: application/json\r\ncontent-length: 2\r\nconnection: close\r\n";
+    let issue = async || Exchange::send(&server, Login::Token(&kim), &request, headers, "{}").await;
+    assert_eq!(issue().await.code, 403);
+    allow_everything_to_accounts(&server, &admin, &kim).await;
+    let ticket: Value = serde_json::from_str(&issue().await.line_with("/console/page/").await).unwrap();
+    let page = ticket["path"].as_str().unwrap();
+    // The request is allowed, but there is no such pod.
+    assert_eq!(admin.get(page).await.0, StatusCode::NOT_FOUND);
+
+    delete(&admin, &format!("{ACCOUNTS}/kim")).await;
+    add_account(&admin, "kim").await;
+    assert_eq!(admin.get(page).await.0, StatusCode::UNAUTHORIZED);
+    server.stop().await;
+}

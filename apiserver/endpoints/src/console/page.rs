@@ -27,6 +27,7 @@ use crate::http::guard;
 use crate::http::layer::Next;
 use crate::http::query::Query;
 use crate::http::request_info::RequestInfo;
+use crate::revocation;
 
 /// URL prefix of proxied pages.
 pub(crate) const ROOT: &str = "/console/page/";
@@ -111,7 +112,7 @@ impl PageProxy {
     ///
     /// # Errors
     ///
-    /// 400 if the path is not a pod or Service proxy, 401 for anonymous callers.
+    /// 400 if the path is not a pod or Service proxy, 401 for anonymous callers, 403 if the caller may not get it.
     pub(crate) async fn issue_ticket(
         &self,
         state: Arc<ServerState>,
@@ -128,7 +129,7 @@ impl PageProxy {
         request
             .headers_mut()
             .insert(header::ACCEPT, HeaderValue::from_static("application/json"));
-        let answer = guard::identify(state, request, next).await?;
+        let answer = guard::identify(state.clone(), request, next).await?;
         if !answer.status().is_success() {
             return Ok(answer);
         }
@@ -138,6 +139,9 @@ impl PageProxy {
         if user.name.is_empty() || user == UserInfo::anonymous() {
             return Err(Error::unauthorized("Unauthorized"));
         }
+        // Otherwise the ticket would gain whatever is granted to this name within the hour.
+        let page = RequestInfo::parse(&Method::GET, &target, "");
+        state.registry.check_permission(&user, &page.attributes).await?;
         let until = Timestamp::now().as_second() + TICKET_LIFETIME;
         let sealed = self.seal(&PageTicket { user, target, until });
         let sealed = sealed.ok_or_else(|| Error::internal("cannot create the page URL"))?;
@@ -151,7 +155,7 @@ impl PageProxy {
     ///
     /// # Errors
     ///
-    /// 401 for an invalid or expired ticket, and proxy errors.
+    /// 401 for an invalid or expired ticket or a deleted ServiceAccount, and proxy errors.
     pub(crate) async fn serve_page(
         &self,
         state: Arc<ServerState>,
@@ -162,6 +166,7 @@ impl PageProxy {
         let (sealed, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let pass = self.open(sealed, Timestamp::now().as_second());
         let pass = pass.ok_or_else(|| Error::unauthorized("this page was opened too long ago: open it again"))?;
+        revocation::check_account(&state, &pass.user.name, &pass.user.uid).await?;
         // A sandboxed page is cross-origin to every server, including its own.
         let asks = request.headers().get(header::ORIGIN).cloned();
         let asks = asks.filter(|origin| origin == "null");

@@ -25,6 +25,7 @@ use crate::http::body::{Body, BodyError, Request, Response};
 use crate::http::layer::Next;
 use crate::http::router::{info, is_grpc, user};
 use credential::Credential;
+pub(crate) use credential::check_account;
 pub(crate) use upgrade::{ClientConnection, ClientUpgrade};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
