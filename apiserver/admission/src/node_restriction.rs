@@ -488,21 +488,40 @@ fn claim_status(node: &str, request: &AdmissionRequest<'_>, claim: &Value) -> Re
     }
 }
 
+const VOLUME_REPORTS: [&str; 5] = [
+    "keelson.dev/backup-status",
+    "keelson.dev/copied-at",
+    "keelson.dev/copy-error",
+    "keelson.dev/move-status",
+    "keelson.dev/restore-status",
+];
+/// Half of what an object's annotations may hold, which leaves room to request a backup, restore or move. Reports
+/// rarely exceed 4 KiB, but a runtime's error can quote and escape a backup hook of 16 KiB.
+const MAX_VOLUME_REPORT_BYTES: usize = 128 << 10;
+
+fn volume_report_bytes(volume: &Value) -> usize {
+    let annotations = &volume["metadata"]["annotations"];
+    let reports = VOLUME_REPORTS.iter().filter_map(|key| annotations[*key].as_str());
+    reports.map(str::len).sum()
+}
+
 /// A kubelet reports its work on a local volume in annotations of the PersistentVolume.
 fn volume_report(node: &str, request: &AdmissionRequest<'_>, volume: &Value) -> Result<(), Error> {
     // The authorizer may not know yet that the volume has moved.
     if volume["metadata"]["labels"]["keelson.dev/node"] != node {
         return Err(forbidden(request, format!("the volume is not on node {node:?}")));
     }
+    // Reports that are too large already may shrink.
+    if volume_report_bytes(volume) > MAX_VOLUME_REPORT_BYTES.max(request.old.map_or(0, volume_report_bytes)) {
+        let limit = MAX_VOLUME_REPORT_BYTES >> 10;
+        return Err(forbidden(
+            request,
+            format!("the reports of node {node:?} on this volume exceed {limit} KiB"),
+        ));
+    }
     let rest = |volume: &Value| {
         let mut rest = volume.clone();
-        let annotations = serde_json::json!({
-            "keelson.dev/backup-status": null,
-            "keelson.dev/copied-at": null,
-            "keelson.dev/copy-error": null,
-            "keelson.dev/move-status": null,
-            "keelson.dev/restore-status": null,
-        });
+        let annotations: Value = VOLUME_REPORTS.iter().map(|key| (*key, Value::Null)).collect();
         let metadata = serde_json::json!({"resourceVersion": null, "managedFields": null, "annotations": annotations});
         api::patch::merge_patch(&mut rest["metadata"], &metadata);
         rest

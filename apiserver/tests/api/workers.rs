@@ -239,3 +239,40 @@ async fn documented_policy_confines_mirror_pods() {
     assert_eq!(create_in("kube-system").await, 201);
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubelet_leaves_room_in_the_annotations_of_its_volumes() {
+    let (server, admin) = TestApiServer::start().await;
+    let kubelet = client(&server, KUBELET);
+    let on_node = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["one"]}]});
+    let volume = json!({
+        "metadata": {"name": "v", "labels": {"keelson.dev/node": "one"},
+            "annotations": {"pv.kubernetes.io/provisioned-by": "keelson.dev/node-folder"}},
+        "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": "/v"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [on_node]}}},
+    });
+    let (code, created) = admin.create("/api/v1/persistentvolumes", volume).await;
+    assert_eq!(code, StatusCode::CREATED, "{created}");
+    let report = async |client: &TestClient, key: &str, kibibytes: usize| {
+        let annotations = json!({format!("keelson.dev/{key}"): "x".repeat(kibibytes << 10)});
+        let change = json!({"metadata": {"annotations": annotations}});
+        patch(client, "/api/v1/persistentvolumes/v/status", change)
+            .await
+            .as_u16()
+    };
+    super::authz::eventually("the kubelet may report", async || {
+        report(&kubelet, "copy-error", 1).await == 200
+    })
+    .await;
+    for (client, key, kibibytes, expected) in [
+        (&kubelet, "backup-status", 100, 200),
+        (&kubelet, "copy-error", 28, 200),
+        (&kubelet, "restore-status", 1, 403),
+        (&kubelet, "copy-error", 150, 403),
+        (&admin, "copy-error", 150, 200),
+        (&kubelet, "copy-error", 140, 200),
+    ] {
+        assert_eq!(report(client, key, kibibytes).await, expected, "{key} {kibibytes}");
+    }
+    server.stop().await;
+}
