@@ -23,7 +23,10 @@ impl Default for StepBudget {
 
 impl StepBudget {
     pub fn add_pod(&self) {
-        self.0.fetch_add(STEPS_PER_POD, Ordering::Relaxed);
+        // An exhausted budget stays so.
+        if self.spend(0) {
+            self.0.fetch_add(STEPS_PER_POD, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether the work may be done.

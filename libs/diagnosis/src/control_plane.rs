@@ -125,7 +125,7 @@ async fn candidates(
                 let why = format!("The API server cannot reach port {port}.");
                 // A report of the whole cluster lists no components.
                 if state.is_none() {
-                    reader.unchecked(&format!("{daemon} on {}", node.name()), &why);
+                    reader.unverified(&format!("{daemon} on {}", node.name()), &why);
                 }
                 Component::new(daemon, Health::Unknown, why)
             }

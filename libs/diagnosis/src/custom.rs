@@ -7,11 +7,14 @@ use serde_json::Value;
 
 use crate::findings::Findings;
 use crate::json::Json;
-use crate::source::{CONCURRENCY, Collection, Reader};
+use crate::source::{CONCURRENCY, Collection, Reader, TOO_LARGE, parse_trimmed};
 use crate::{FixAction, ObjectRef, Problem};
 
 /// Discovery, unlike the list of CustomResourceDefinitions, is small and open to every user.
 const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+
+/// An estimate for a problem whose texts have their maximum length.
+const PROBLEM_BYTES: usize = 4 << 10;
 
 pub(crate) fn is_custom(group: &str, version: &str, kind: &str) -> bool {
     let has_own_rules = matches!(
@@ -46,14 +49,18 @@ pub(crate) async fn check(reader: &Reader<'_>, findings: &mut Findings) {
 
 async fn scan(reader: &Reader<'_>, api_version: String, resource: &Value) -> Vec<Problem> {
     let kind = resource["responseKind"]["kind"].text();
+    let collection = Collection::namespaced(&api_version, kind, resource["resource"].text());
     let mut problems = Vec::new();
     let mut visit = |text: &str| {
         if !text.contains("\"Ready\"") {
             return Ok(());
         }
-        let object: Value = serde_json::from_str(text)?;
+        let object = parse_trimmed(text)?;
         let ready = object.condition("Ready");
-        if matches!(ready["status"].text(), "False" | "Unknown") {
+        let is_failing = matches!(ready["status"].text(), "False" | "Unknown");
+        if object[TOO_LARGE] == true || (is_failing && !reader.keep(object.namespace(), PROBLEM_BYTES)) {
+            reader.too_large(collection, object.namespace());
+        } else if is_failing {
             let summary = ready["reason"]
                 .as_str()
                 .map_or("is not ready".into(), |reason| format!("is not ready: {reason}"));
@@ -68,11 +75,6 @@ async fn scan(reader: &Reader<'_>, api_version: String, resource: &Value) -> Vec
         }
         Ok(())
     };
-    reader
-        .scan(
-            Collection::namespaced(&api_version, kind, resource["resource"].text()),
-            &mut visit,
-        )
-        .await;
+    reader.scan(collection, &mut visit).await;
     problems
 }

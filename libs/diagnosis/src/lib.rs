@@ -15,6 +15,7 @@ mod findings;
 mod growth_tests;
 mod heartbeats;
 mod json;
+mod memory;
 mod pod;
 mod ports;
 mod report;
@@ -193,10 +194,7 @@ async fn evaluate<T: Send + 'static>(
     });
     let result = task.await;
     for namespace in budgets.exhausted() {
-        reader.unchecked(
-            &format!("namespace {namespace}"),
-            "its objects are too many or too large to compare",
-        );
+        reader.give_up(namespace);
     }
     result
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::ObjectRef;
 use crate::budget::StepBudget;
 use crate::json::Json;
+use crate::memory::{list_bytes, map_bytes, text_bytes, value_bytes};
 use crate::source::parse_trimmed;
 
 #[derive(Default, Deserialize)]
@@ -112,6 +113,15 @@ struct ContainerStatus {
     restart_count: i64,
 }
 
+impl Container {
+    fn bytes(&self) -> usize {
+        let names: usize = self.ports.iter().map(|port| text_bytes(&port.name)).sum();
+        let probe = self.readiness_probe.http_get.as_ref();
+        let probe = probe.map_or(0, |target| size_of::<ProbeTarget>() + text_bytes(&target.host));
+        size_of::<Self>() + list_bytes(&self.ports) + names + probe
+    }
+}
+
 impl Pod {
     pub fn parse(text: &str) -> serde_json::Result<Self> {
         let mut pod: Self = serde_json::from_str(text)?;
@@ -125,6 +135,39 @@ impl Pod {
             pod.full = parse_trimmed(text)?;
         }
         Ok(pod)
+    }
+
+    /// An estimate of its memory.
+    pub fn bytes(&self) -> usize {
+        let Self {
+            metadata, spec, status, ..
+        } = self;
+        let labels = metadata.labels.iter().flat_map(|(key, value)| [key, value]);
+        let owners = metadata
+            .owner_references
+            .iter()
+            .flat_map(|owner| [&owner.api_version, &owner.kind, &owner.name]);
+        let conditions = status
+            .conditions
+            .iter()
+            .flat_map(|condition| [&condition.r#type, &condition.status]);
+        let texts = [&metadata.name, &metadata.namespace, &spec.node_name, &status.phase]
+            .into_iter()
+            .chain(labels)
+            .chain(owners)
+            .chain(conditions)
+            .chain(status.addresses.iter().map(|address| &address.ip));
+        let containers = spec.containers.iter().chain(&spec.init_containers);
+        size_of::<Self>()
+            + texts.map(|text| text_bytes(text)).sum::<usize>()
+            + containers.map(Container::bytes).sum::<usize>()
+            + map_bytes(metadata.labels.len())
+            + list_bytes(&metadata.owner_references)
+            + list_bytes(&status.addresses)
+            + list_bytes(&status.conditions)
+            + list_bytes(&status.container_statuses)
+            + list_bytes(&status.init_container_statuses)
+            + value_bytes(&self.full)
     }
 
     pub fn is_ready(&self) -> bool {

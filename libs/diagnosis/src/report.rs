@@ -31,6 +31,13 @@ pub struct Report {
     pub volumes: Vec<VolumeSummary>,
 }
 
+impl Report {
+    /// The number of entries in `unchecked` that may hide a problem because a read failed or hit a limit.
+    pub fn failed_checks(&self) -> usize {
+        self.unchecked.iter().filter(|gap| gap.is_failure).count()
+    }
+}
+
 /// The state of a daemon, the datastore, the backups or a certificate.
 #[derive(Debug, Serialize)]
 pub struct Component {
@@ -77,6 +84,9 @@ pub struct Tally {
 pub struct Unchecked {
     pub what: String,
     pub why: String,
+    /// False if a healthy cluster can have this gap, as with a daemon that listens on loopback.
+    #[serde(skip)]
+    pub is_failure: bool,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, PartialEq, Eq, PartialOrd, Ord)]

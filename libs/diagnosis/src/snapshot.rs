@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::budget::{Budgets, StepBudget};
 use crate::heartbeats::Heartbeats;
 use crate::json::Json;
+use crate::memory::{text_bytes, value_bytes};
 use crate::pod::Pod;
 use crate::report::shortened;
 use crate::source::{CONCURRENCY, Collection, Reader, TOO_LARGE};
@@ -21,6 +22,7 @@ const ADMISSION: &str = "admissionregistration.k8s.io/v1";
 
 pub(crate) const NODES: Collection<'_> = Collection::cluster("v1", "Node", "nodes");
 pub(crate) const INGRESSES: Collection<'_> = Collection::namespaced(NETWORKING, "Ingress", "ingresses");
+const PODS: Collection<'_> = Collection::namespaced("v1", "Pod", "pods");
 const CLAIMS: Collection<'_> = Collection::namespaced("v1", "PersistentVolumeClaim", "persistentvolumeclaims");
 const VOLUMES: Collection<'_> = Collection::cluster("v1", "PersistentVolume", "persistentvolumes");
 pub(crate) const WEBHOOKS: [Collection<'_>; 2] = [
@@ -103,6 +105,19 @@ pub(crate) struct Warning {
 }
 
 impl Warning {
+    /// An estimate of its memory, with its entry in a map.
+    fn bytes(&self) -> usize {
+        let texts = [
+            &self.reason,
+            &self.message,
+            &self.reporting_component,
+            &self.involved_object.uid,
+            &self.involved_object.namespace,
+        ];
+        let texts: usize = texts.iter().map(|text| text_bytes(text)).sum();
+        2 * (size_of::<Self>() + texts) + value_bytes(&self.series)
+    }
+
     pub fn is_from_data_plane(&self) -> bool {
         [GATEWAY, "kube-proxy"].contains(&&*self.reporting_component)
     }
@@ -165,7 +180,7 @@ impl Snapshot {
             pods: BTreeMap::new(),
             has_all_pods: false,
             heartbeats: None,
-            budgets: Budgets::default(),
+            budgets: Budgets(exhausted_budgets(reader).into()),
             warnings: HashMap::new(),
             denials: HashMap::new(),
         }
@@ -189,11 +204,16 @@ impl Snapshot {
         }
 
         let mut pods: BTreeMap<String, Vec<Pod>> = BTreeMap::new();
-        let mut keep =
-            |text: &str| Pod::parse(text).map(|pod| pods.entry(pod.metadata.namespace.clone()).or_default().push(pod));
-        let has_all_pods = reader
-            .scan(Collection::namespaced("v1", "Pod", "pods"), &mut keep)
-            .await;
+        let mut keep = |text: &str| {
+            let pod = Pod::parse(text)?;
+            if pod.full[TOO_LARGE] == true {
+                reader.too_large(PODS, &pod.metadata.namespace);
+            } else if reader.keep(&pod.metadata.namespace, pod.bytes()) {
+                pods.entry(pod.metadata.namespace.clone()).or_default().push(pod);
+            }
+            Ok(())
+        };
+        let has_all_pods = reader.scan(PODS, &mut keep).await;
 
         let warnings = read_events(reader, "fieldSelector=type%3DWarning", now).await;
         // Only the card of an unhealthy pod shows them.
@@ -204,7 +224,7 @@ impl Snapshot {
         };
         let all_objects = objects.values().flat_map(BTreeMap::values).flat_map(BTreeMap::values);
         Self {
-            budgets: assign_budgets(all_objects, &mut pods),
+            budgets: assign_budgets(exhausted_budgets(reader), all_objects, &mut pods),
             now,
             namespace: reader.namespace.into(),
             objects,
@@ -257,7 +277,8 @@ impl Snapshot {
     /// Whether an object is known not to exist, as opposed to being out of sight.
     pub fn lacks(&self, kind: &str, namespace: &str, name: &str) -> bool {
         let is_in_scope = self.namespace.is_empty() || namespace.is_empty() || self.namespace == namespace;
-        is_in_scope && self.knows(kind) && self.get(kind, namespace, name).is_none()
+        let is_known = self.knows(kind) && !self.budgets.is_exhausted(namespace);
+        is_in_scope && is_known && self.get(kind, namespace, name).is_none()
     }
 
     pub fn pods(&self) -> impl Iterator<Item = &Pod> {
@@ -346,8 +367,8 @@ async fn read_events(reader: &Reader<'_>, filter: &'static str, now: Timestamp) 
         } else {
             MAX_EVENT_AGE_SECONDS
         };
-        if event.age < max_age {
-            event.message = shortened(&event.message);
+        event.message = shortened(&event.message);
+        if event.age < max_age && reader.keep(&event.metadata.namespace, event.bytes()) {
             found
                 .entry((event.metadata.namespace.clone(), event.involved_object.uid.clone()))
                 .or_default()
@@ -379,22 +400,30 @@ async fn read_objects(reader: &Reader<'_>, collections: Vec<Collection<'static>>
     objects
 }
 
-/// Gives each namespace its budget. One with an object that was too large to parse gets none.
-fn assign_budgets<'a>(objects: impl Iterator<Item = &'a Value>, pods: &'a mut BTreeMap<String, Vec<Pod>>) -> Budgets {
+/// The rules must not conclude anything from a part of a namespace.
+fn exhausted_budgets(reader: &Reader<'_>) -> BTreeMap<String, StepBudget> {
     let mut budgets: BTreeMap<String, StepBudget> = BTreeMap::new();
-    for (namespace, pods) in pods.iter_mut() {
+    for namespace in reader.incomplete_namespaces() {
+        budgets.entry(namespace).or_default().exhaust();
+    }
+    budgets
+}
+
+/// Adds a budget for each namespace that has none.
+fn assign_budgets<'a>(
+    mut budgets: BTreeMap<String, StepBudget>,
+    objects: impl Iterator<Item = &'a Value>,
+    pods: &mut BTreeMap<String, Vec<Pod>>,
+) -> Budgets {
+    for (namespace, pods) in pods {
         let budget = budgets.entry(namespace.clone()).or_default();
         for pod in pods {
             budget.add_pod();
             pod.budget = budget.clone();
         }
     }
-    let full_pods = pods.values().flatten().map(|pod| &pod.full);
-    for object in objects.chain(full_pods).filter(|object| !object.namespace().is_empty()) {
-        let budget = budgets.entry(object.namespace().to_owned()).or_default();
-        if object[TOO_LARGE] == true {
-            budget.exhaust();
-        }
+    for object in objects.filter(|object| !object.namespace().is_empty()) {
+        budgets.entry(object.namespace().to_owned()).or_default();
     }
     Budgets(budgets.into())
 }

@@ -1,7 +1,7 @@
 //! Reads the API in pages, and records what could not be read.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -11,10 +11,17 @@ use serde_json::value::RawValue;
 
 use crate::Unchecked;
 use crate::json::Json;
+use crate::memory::{MemoryBudget, value_bytes};
 use crate::report::shortened;
 
-const PAGE_SIZE: usize = 1000;
-const MAX_PAGE_BYTES: usize = 64 << 20;
+const MAX_PAGE_SIZE: usize = 500;
+/// A larger page is read again with fewer objects.
+const MAX_PAGE_BYTES: usize = 8 << 20;
+/// For one object, which is at most 1.5 MiB as stored, and several times that as JSON.
+const MAX_OBJECT_BYTES: usize = 32 << 20;
+const MAX_METRICS_BYTES: usize = 64 << 20;
+const DEFAULT_MEMORY_BYTES: usize = 1 << 30;
+const RESPONSE_TOO_LARGE: &str = "the response is too large";
 /// Each JSON object takes about 700 bytes once parsed.
 const MAX_NESTED_OBJECTS: usize = 50_000;
 /// Marks an object of which only the name and namespace were parsed.
@@ -22,6 +29,7 @@ pub(crate) const TOO_LARGE: &str = "$tooLarge";
 /// Added to an object that was edited after its creation: the time of the last edit.
 pub(crate) const EDITED: &str = "$edited";
 const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const PERMISSION_DENIED: &str = "permission denied";
 const NO_RESPONSE: &str = "no response";
 /// How many requests of one diagnosis run at once.
 pub(crate) const CONCURRENCY: usize = 6;
@@ -30,7 +38,7 @@ pub(crate) const CONCURRENCY: usize = 6;
 pub struct Get<'a> {
     pub path: &'a str,
     pub accept: &'static str,
-    /// A longer response is an error.
+    /// A longer response is [`ReadError::too_large`].
     pub max_bytes: usize,
 }
 
@@ -47,6 +55,22 @@ impl ReadError {
             code: 0,
             message: message.to_string(),
         }
+    }
+
+    pub(crate) fn reason(&self) -> &str {
+        if self.code == 403 {
+            PERMISSION_DENIED
+        } else {
+            &self.message
+        }
+    }
+
+    pub fn too_large() -> Self {
+        Self::other(RESPONSE_TOO_LARGE)
+    }
+
+    fn is_too_large(&self) -> bool {
+        self.code == 0 && self.message == RESPONSE_TOO_LARGE
     }
 
     pub(crate) fn is_timeout(&self) -> bool {
@@ -80,6 +104,11 @@ pub trait Source: Sync {
     /// Held until the rules have stopped, which is shortly after an abandoned diagnosis is dropped.
     fn permit(&self) -> Option<Permit> {
         None
+    }
+
+    /// How many bytes the objects that the diagnosis keeps may take.
+    fn memory_limit(&self) -> usize {
+        DEFAULT_MEMORY_BYTES
     }
 }
 
@@ -147,6 +176,7 @@ pub(crate) struct Reader<'a> {
     source: &'a dyn Source,
     pub namespace: &'a str,
     unchecked: Mutex<BTreeSet<Unchecked>>,
+    memory: Mutex<MemoryBudget>,
 }
 
 impl<'a> Reader<'a> {
@@ -155,13 +185,43 @@ impl<'a> Reader<'a> {
             source,
             namespace,
             unchecked: Mutex::default(),
+            memory: Mutex::new(MemoryBudget::new(source.memory_limit())),
         }
     }
 
+    fn memory(&self) -> MutexGuard<'_, MemoryBudget> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether this many bytes may be kept. If not, the namespace is reported as not checked.
+    pub fn keep(&self, namespace: &str, bytes: usize) -> bool {
+        self.memory().charge(namespace, bytes)
+    }
+
+    /// Reports a namespace as not checked, and keeps no more of it.
+    pub fn give_up(&self, namespace: &str) {
+        self.memory().give_up(namespace);
+    }
+
+    pub fn incomplete_namespaces(&self) -> Vec<String> {
+        self.memory().incomplete()
+    }
+
+    /// Records a check that failed.
     pub fn unchecked(&self, what: &str, why: &str) {
+        self.record(what, why, true);
+    }
+
+    /// Records something that a healthy cluster may not show, or that is only for display.
+    pub fn unverified(&self, what: &str, why: &str) {
+        self.record(what, why, false);
+    }
+
+    fn record(&self, what: &str, why: &str, is_failure: bool) {
         let entry = Unchecked {
             what: what.into(),
             why: shortened(why),
+            is_failure,
         };
         self.unchecked
             .lock()
@@ -170,17 +230,16 @@ impl<'a> Reader<'a> {
     }
 
     pub fn failed(&self, what: &str, error: &ReadError) {
-        self.unchecked(
-            what,
-            if error.code == 403 {
-                "permission denied"
-            } else {
-                &error.message
-            },
-        );
+        self.unchecked(what, error.reason());
     }
 
     pub fn into_unchecked(self) -> Vec<Unchecked> {
+        for namespace in self.incomplete_namespaces() {
+            self.unchecked(
+                &format!("namespace {namespace}"),
+                "its objects are too many or too large",
+            );
+        }
         self.unchecked
             .into_inner()
             .unwrap_or_else(PoisonError::into_inner)
@@ -217,7 +276,7 @@ impl<'a> Reader<'a> {
         let request = Get {
             path,
             accept: "*/*",
-            max_bytes: MAX_PAGE_BYTES,
+            max_bytes: MAX_METRICS_BYTES,
         };
         Ok(String::from_utf8_lossy(&self.send(request, TIMEOUT).await?).into_owned())
     }
@@ -232,7 +291,7 @@ impl<'a> Reader<'a> {
                 Get {
                     path,
                     accept,
-                    max_bytes: MAX_PAGE_BYTES,
+                    max_bytes: MAX_OBJECT_BYTES,
                 },
                 TIMEOUT,
             )
@@ -275,18 +334,29 @@ impl<'a> Reader<'a> {
             format!("namespaces/{namespace}/")
         };
         let mut next = String::new();
+        let mut page_size = MAX_PAGE_SIZE;
         loop {
-            let path = format!("/{root}/{api_version}/{namespace}{plural}?limit={PAGE_SIZE}&continue={next}&{filter}");
-            let body = self
-                .send(
-                    Get {
-                        path: &path,
-                        accept: "application/json",
-                        max_bytes: MAX_PAGE_BYTES,
-                    },
-                    TIMEOUT,
-                )
-                .await?;
+            let path = format!("/{root}/{api_version}/{namespace}{plural}?limit={page_size}&continue={next}&{filter}");
+            let request = Get {
+                path: &path,
+                accept: "application/json",
+                max_bytes: if page_size == 1 {
+                    MAX_OBJECT_BYTES
+                } else {
+                    MAX_PAGE_BYTES
+                },
+            };
+            let body = match self.send(request, TIMEOUT).await {
+                // One namespace's large objects must not hide the other namespaces.
+                Err(error) if error.is_too_large() && page_size > 1 => {
+                    page_size = page_size.div_ceil(8);
+                    continue;
+                }
+                body => body?,
+            };
+            if body.len() < MAX_PAGE_BYTES / 4 {
+                page_size = MAX_PAGE_SIZE.min(page_size * 2);
+            }
             let page: Page<'_> = serde_json::from_slice(&body).map_err(ReadError::other)?;
             for item in page.items.unwrap_or_default() {
                 // One unreadable object must not hide the others.
@@ -306,17 +376,41 @@ impl<'a> Reader<'a> {
     /// All objects of a collection, without their bulky parts. `None` if they are unknown.
     pub async fn list(&self, collection: Collection<'_>) -> Option<Vec<Value>> {
         let mut objects = Vec::new();
+        let mut has_room = true;
         let mut keep = |text: &str| {
             let mut object = parse_trimmed(text)?;
-            if object[TOO_LARGE] == true {
-                self.unchecked(collection.plural, "some objects are too large");
-            }
             object["apiVersion"] = collection.api_version.into();
             object["kind"] = collection.kind.into();
-            objects.push(object);
+            // The Leases of nodes are about the cluster, although they have a namespace.
+            let owner = if collection.is_namespaced {
+                object.namespace()
+            } else {
+                ""
+            };
+            if object[TOO_LARGE] == true {
+                self.too_large(collection, owner);
+            }
+            if self.keep(owner, value_bytes(&object)) {
+                objects.push(object);
+            } else if owner.is_empty() {
+                has_room = false;
+            }
             Ok(())
         };
-        self.scan(collection, &mut keep).await.then_some(objects)
+        let is_complete = self.scan(collection, &mut keep).await;
+        if !has_room {
+            self.unchecked(collection.plural, "they do not fit in the memory of a diagnosis");
+        }
+        (is_complete && has_room).then_some(objects)
+    }
+
+    /// Records that an object was [`TOO_LARGE`].
+    pub fn too_large(&self, collection: Collection<'_>, namespace: &str) {
+        if namespace.is_empty() {
+            self.unchecked(collection.plural, "some objects are too large");
+        } else {
+            self.give_up(namespace);
+        }
     }
 }
 

@@ -27,6 +27,9 @@ use crate::tenant_turns::TenantTurns;
 pub(super) const PATH: &str = "/console-api/problems";
 /// Each diagnosis holds a snapshot in memory.
 const MAX_RUNNING: usize = 8;
+/// The snapshots together may take a quarter of the server's memory.
+const MEMORY_DIVISOR: usize = 4;
+const MIN_MEMORY_BYTES: usize = 32 << 20;
 const MAX_WAIT: Duration = Duration::from_secs(10);
 const MAX_DURATION: Duration = Duration::from_secs(60);
 
@@ -115,6 +118,10 @@ impl Source for Caller {
         Some(self.permits.clone())
     }
 
+    fn memory_limit(&self) -> usize {
+        (self.state.registry.memory_limit() / MEMORY_DIVISOR / MAX_RUNNING).max(MIN_MEMORY_BYTES)
+    }
+
     fn get<'a>(&'a self, get: Get<'a>) -> BoxFuture<'a, Result<Vec<u8>, ReadError>> {
         Box::pin(async move {
             let mut request = Request::new(RequestBody::empty());
@@ -139,12 +146,11 @@ impl Source for Caller {
                 .into_parts();
             let mut bytes = Vec::new();
             while let Some(frame) = body.frame().await {
-                if let Some(data) = frame.map_err(ReadError::other)?.data_ref() {
-                    bytes.extend_from_slice(data);
+                let data = frame.map_err(ReadError::other)?.into_data().unwrap_or_default();
+                if bytes.len() + data.len() > get.max_bytes {
+                    return Err(ReadError::too_large());
                 }
-                if bytes.len() > get.max_bytes {
-                    return Err(ReadError::other("the response is too large"));
-                }
+                bytes.extend_from_slice(&data);
             }
             match head.status.is_success() {
                 true => Ok(bytes),

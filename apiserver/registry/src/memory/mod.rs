@@ -32,6 +32,8 @@ const MEDIUM_WRITE_BYTES: usize = 8 << 20;
 const ALLOWED_GROWTH_BYTES: usize = 16 << 10;
 
 pub(crate) struct MemoryBudget {
+    /// All of the server's memory.
+    limit: usize,
     medium: MemoryPool,
     large: MemoryPool,
     uploads: UploadBudget,
@@ -45,6 +47,7 @@ impl MemoryBudget {
     pub(crate) fn new(memory: u64) -> Self {
         let memory = usize::try_from(memory).unwrap_or(usize::MAX);
         Self {
+            limit: memory,
             medium: MemoryPool::new((memory / 16).max(4 * MEDIUM_WRITE_BYTES)),
             large: MemoryPool::new((memory / 4).max(128 << 20)),
             uploads: UploadBudget::new((memory / 16).max(40 << 20)),
@@ -144,6 +147,11 @@ impl Registry {
     pub fn with_memory(mut self, memory: u64) -> Self {
         self.budget = MemoryBudget::new(memory);
         self
+    }
+
+    /// The server's memory limit in bytes.
+    pub fn memory_limit(&self) -> usize {
+        self.budget.limit
     }
 
     pub fn uploads(&self) -> &UploadBudget {

@@ -81,7 +81,9 @@ pub(super) fn extensions(snapshot: &Snapshot, findings: &mut Findings) {
                 {
                     ("has no ready endpoints", FixAction::Open)
                 }
-                None if !service.name.is_empty() && snapshot.knows("Service") => ("does not exist", FixAction::Create),
+                None if !service.name.is_empty() && snapshot.lacks("Service", &service.namespace, &service.name) => {
+                    ("does not exist", FixAction::Create)
+                }
                 _ => continue,
             };
             let is_required = webhook["failurePolicy"] != "Ignore";

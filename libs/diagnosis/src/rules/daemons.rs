@@ -62,6 +62,7 @@ fn proxies(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Findings
         findings.unchecked.push(Unchecked {
             what: format!("kube-proxy on {}", listed(unverified)),
             why: "no heartbeat from a node that is new or runs another release".into(),
+            is_failure: false,
         });
     }
 }

@@ -74,7 +74,9 @@ fn local_volumes(snapshot: &Snapshot) -> impl Iterator<Item = LocalVolume<'_>> {
         .filter_map(|volume| {
             let claim = claim_of(snapshot, volume);
             // It may belong to a namespace whose claims were not read.
-            if claim.is_none() && !(snapshot.is_whole_cluster() && snapshot.knows("PersistentVolumeClaim")) {
+            let namespace = volume["spec"]["claimRef"]["namespace"].text();
+            let knows_claims = snapshot.knows("PersistentVolumeClaim") && !snapshot.budgets.is_exhausted(namespace);
+            if claim.is_none() && !(snapshot.is_whole_cluster() && knows_claims) {
                 return None;
             }
             Some(LocalVolume {

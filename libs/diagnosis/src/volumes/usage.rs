@@ -9,6 +9,7 @@ use serde::Deserialize;
 use super::{VolumeSummary, VolumeUsage};
 use crate::is_plain_name;
 use crate::json::Json;
+use crate::memory::text_bytes;
 use crate::rules::cluster::is_down;
 use crate::snapshot::Snapshot;
 use crate::source::{Collection, ReadError, Reader};
@@ -72,7 +73,7 @@ pub(crate) async fn fill(reader: &Reader<'_>, ready_nodes: &[String], volumes: &
         .collect()
         .await;
     if responses.len() < node_count {
-        reader.unchecked("volume usage", "not all nodes responded in time");
+        reader.unverified("volume usage", "not all nodes responded in time");
     }
     for (stats, node, indexes) in responses {
         match stats {
@@ -83,8 +84,8 @@ pub(crate) async fn fill(reader: &Reader<'_>, ready_nodes: &[String], volumes: &
                     volume.usage = own.map(|own| own.usage(volume.capacity_bytes));
                 }
             }
-            Err(error) if error.code == 403 => reader.failed("volume usage", &error),
-            Err(error) => reader.failed(&format!("volume usage on {node}"), &error),
+            Err(error) if error.code == 403 => reader.unverified("volume usage", error.reason()),
+            Err(error) => reader.unverified(&format!("volume usage on {node}"), error.reason()),
         }
     }
 }
@@ -135,7 +136,10 @@ async fn nodes_of_claims(
                 None => continue,
             };
             let namespace = metadata.namespace.clone();
-            nodes.insert(ClaimKey { namespace, name }, spec.node_name.clone());
+            let bytes = [&namespace, &name, &spec.node_name].map(|text| size_of::<String>() + text_bytes(text));
+            if reader.keep(&namespace, bytes.iter().sum()) {
+                nodes.insert(ClaimKey { namespace, name }, spec.node_name.clone());
+            }
         }
         Ok(())
     };

@@ -11,7 +11,7 @@ const HOUR: i64 = 3600;
 const DAY: i64 = 24 * HOUR;
 
 /// A bound local volume on the node `one`. The keys of `annotations` lack their prefix.
-fn cluster(annotations: &Value) -> Value {
+pub(crate) fn cluster(annotations: &Value) -> Value {
     let mut all = json!({"pv.kubernetes.io/provisioned-by": "keelson.dev/node-folder"});
     for (key, value) in annotations.as_object().unwrap() {
         all[format!("keelson.dev/{key}")] = value.to_string().into();

@@ -23,6 +23,8 @@ impl Source for ApiClient {
             body.map(Vec::from)
                 .map_err(|error| match error.downcast_ref::<ApiStatusError>() {
                     Some(status) => ReadError::from_response(status.code, &status.body),
+                    // The client passes on only the text of this error.
+                    None if format!("{error:#}").contains("length limit exceeded") => ReadError::too_large(),
                     None => ReadError::other(format!("{error:#}")),
                 })
         })
@@ -40,6 +42,7 @@ pub(super) async fn of_object(api: &ApiClient, kind: &ApiKind, namespace: &str, 
         report.unchecked.push(Unchecked {
             what: kind.plural.clone(),
             why: "there are no checks for this kind".into(),
+            is_failure: false,
         });
     }
     crate::system::report::set("diagnosis", &report);
