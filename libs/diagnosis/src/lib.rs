@@ -140,6 +140,7 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
         None
     };
     if let Some(snapshot) = snapshot {
+        report_unknown_volumes(&snapshot, scope, &reader);
         match evaluate(snapshot, rules::evaluate, &reader, source.permit()).await {
             Ok((found, suspects)) => {
                 findings = found;
@@ -151,6 +152,7 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
     let mut volumes = Vec::new();
     if scope.checks.contains(&Check::Volumes) {
         let snapshot = Snapshot::read_volumes(&reader, now).await;
+        report_unknown_volumes(&snapshot, scope, &reader);
         volumes = volumes::list(&snapshot, scope);
         let ready_nodes = volumes::usage::ready_nodes(&snapshot);
         match evaluate(snapshot, rules::evaluate_volumes, &reader, source.permit()).await {
@@ -176,6 +178,22 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
     Report {
         volumes,
         ..findings.into_report(scope, reader.into_unchecked())
+    }
+}
+
+/// Lists what an optional read has left unknown. For a workload, its pods show whether the volume works.
+fn report_unknown_volumes(snapshot: &Snapshot, scope: &Scope<'_>, reader: &Reader<'_>) {
+    let is_about_claims = scope.object.is_none_or(|(kind, _)| kind == "PersistentVolumeClaim");
+    if is_about_claims
+        && let Some(plural) = snapshot.missing_for_claims()
+        && !reader.has_reported(plural)
+    {
+        let what = if plural == snapshot::NODES.plural {
+            "nodes of volumes"
+        } else {
+            "backups, data and restores of volumes"
+        };
+        reader.unchecked(what, source::PERMISSION_DENIED);
     }
 }
 

@@ -244,6 +244,16 @@ impl Snapshot {
         self.objects.contains_key(kind)
     }
 
+    /// The resource that is unknown although the state of bound claims depends on it. Nothing in a namespace shows a failed
+    /// backup or missing data.
+    pub fn missing_for_claims(&self) -> Option<&'static str> {
+        let missing = [VOLUMES, NODES].into_iter().find(|needed| !self.knows(needed.kind))?;
+        let mut claims = self.all(CLAIMS.kind);
+        claims
+            .any(|claim| !claim["spec"]["volumeName"].text().is_empty())
+            .then_some(missing.plural)
+    }
+
     pub fn all(&self, kind: &str) -> impl Iterator<Item = &Value> + use<'_> {
         self.objects
             .get(kind)

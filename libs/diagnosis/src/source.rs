@@ -233,6 +233,11 @@ impl<'a> Reader<'a> {
         self.unchecked(what, error.reason());
     }
 
+    pub fn has_reported(&self, what: &str) -> bool {
+        let unchecked = self.unchecked.lock().unwrap_or_else(PoisonError::into_inner);
+        unchecked.iter().any(|gap| gap.what == what)
+    }
+
     pub fn into_unchecked(self) -> Vec<Unchecked> {
         for namespace in self.incomplete_namespaces() {
             self.unchecked(
@@ -308,8 +313,10 @@ impl<'a> Reader<'a> {
         if error.code == 404 {
             return true;
         }
-        // For a namespace, cluster-scoped objects only refine a cause: the symptom shows without them.
-        if collection.is_namespaced || collection.is_required || self.namespace.is_empty() {
+        // For a namespace, cluster-scoped objects only refine a cause: the symptom shows without them. Tenants
+        // may not read them, so only that failure is no news.
+        let is_optional = !collection.is_namespaced && !collection.is_required && !self.namespace.is_empty();
+        if !is_optional || error.code != 403 {
             self.failed(collection.plural, &error);
         }
         false

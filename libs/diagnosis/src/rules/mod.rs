@@ -77,6 +77,7 @@ fn tally(snapshot: &Snapshot, findings: &mut Findings) {
     for kind in ["Node", "Deployment", "PersistentVolumeClaim"]
         .into_iter()
         .filter(|kind| snapshot.knows(kind))
+        .filter(|kind| *kind != "PersistentVolumeClaim" || snapshot.missing_for_claims().is_none())
     {
         let tally = count(
             snapshot

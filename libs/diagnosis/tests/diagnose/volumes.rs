@@ -295,3 +295,25 @@ async fn dead_node_does_not_block_the_list() {
     assert!(report.volumes[0].usage.is_none());
     assert_eq!(report.unchecked[0].what, "volume usage on one");
 }
+
+#[tokio::test]
+async fn claim_is_not_healthy_to_a_user_who_cannot_read_its_volume() {
+    for (resource, code, is_bound, expected) in [
+        ("persistentvolumes", 403, true, "backups, data and restores of volumes"),
+        ("persistentvolumes", 500, true, "persistentvolumes"),
+        ("nodes", 403, true, "nodes of volumes"),
+        ("persistentvolumes", 403, false, ""),
+        ("storageclasses", 403, true, ""),
+    ] {
+        let mut cluster = cluster(&json!({}));
+        cluster[resource] = json!({"code": code});
+        if !is_bound {
+            cluster["persistentvolumeclaims"][0]["spec"] = json!({});
+        }
+        let report = report(Check::Resources, "shop", cluster).await;
+        let gaps: Vec<&str> = report.unchecked.iter().map(|gap| gap.what.as_str()).collect();
+        assert_eq!(gaps.join("; "), expected, "{resource} {code}");
+        let has_tally = report.tallies.contains_key("PersistentVolumeClaim");
+        assert_eq!(has_tally, expected.is_empty(), "{resource} {code}");
+    }
+}
