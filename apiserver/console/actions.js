@@ -8,7 +8,7 @@ import { ask, attempt, button, h, inform, put } from "./dom.js";
 import { read, selectedNamespaces, toList } from "./places.js";
 import { selectorText } from "./selectors.js";
 import { facts, note } from "./widgets.js";
-import { counted, qualified } from "./words.js";
+import { counted, qualified, quoted } from "./words.js";
 import { toYaml } from "./yaml.js";
 
 const MERGE = "application/merge-patch+json";
@@ -16,9 +16,6 @@ const MERGE = "application/merge-patch+json";
 /** @typedef {import("./api.js").Kind} Kind */
 /** @typedef {import("./api.js").Thing} Thing */
 /** @typedef {{ name: string, verb: string, on?: Pick<Kind, "group" | "plural">, part?: string, isDangerous?: boolean, line: string, act: () => Promise<string | void> }} Action */
-
-/** A word for a shell. @param {string} text */
-const quoted = (text) => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
 
 /**
  * @param {Kind} kind
@@ -47,7 +44,7 @@ export function restartPatch() {
  */
 export function actionsOf(kind, thing) {
   const { namespace, name } = thing.metadata;
-  const where = namespace ? ` -n ${namespace}` : "";
+  const where = namespace ? ` -n ${quoted(namespace)}` : "";
   const what = `${kind.plural}${kind.group && !["apps", "batch"].includes(kind.group) ? `.${kind.group}` : ""}/${quoted(name)}`;
   /** @type {Action[]} */
   const actions = [];
@@ -133,7 +130,7 @@ export function actionsOf(kind, thing) {
       name: "Debug",
       verb: "patch",
       part: "ephemeralcontainers",
-      line: `kubectl debug ${name}${where} -it --image=IMAGE`,
+      line: `kubectl debug ${quoted(name)}${where} -it --image=IMAGE`,
       act: () => debugPod(thing),
     });
   }
@@ -142,7 +139,7 @@ export function actionsOf(kind, thing) {
       name: "Shell",
       verb: "create",
       on: PODS,
-      line: `kubectl debug node/${name} -it --profile=sysadmin --image=IMAGE`,
+      line: `kubectl debug node/${quoted(name)} -it --profile=sysadmin --image=IMAGE`,
       act: () => openNodeShell(thing),
     });
     const isClosed = thing.spec?.unschedulable === true;

@@ -3,6 +3,7 @@
 
 import { Refusal, json } from "./api.js";
 import { button, h, put } from "./dom.js";
+import { quoted } from "./words.js";
 
 const SANDBOX = "allow-scripts allow-forms allow-popups allow-modals allow-downloads";
 
@@ -67,6 +68,6 @@ export function pageView(kind, thing, signal) {
     }
   };
   if (ports.length) queueMicrotask(choose);
-  else put(state, `no port is declared; use kubectl port-forward ${kind.plural}/${name} -n ${namespace} 8080:PORT`);
+  else put(state, `no port is declared; use kubectl port-forward ${kind.plural}/${quoted(name)} -n ${quoted(namespace)} 8080:PORT`);
   return h("section", { class: "fill" }, h("div", { class: "bar" }, port, h("label", null, isSecure, "https"), way, button("Reload", open), state), frame);
 }

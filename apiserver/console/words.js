@@ -10,6 +10,9 @@ export const counted = (count, noun) => `${count} ${count === 1 ? noun : many(no
 /** `namespace/name`. @param {import("./api.js").Thing} thing */
 export const qualified = ({ metadata }) => [metadata.namespace, metadata.name].filter(Boolean).join("/");
 
+/** A word for a shell. @param {string} text */
+export const quoted = (text) => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+
 /** Quantities as numbers. @type {Record<string, number>} */
 const SUFFIXES = {
   n: 1e-9,

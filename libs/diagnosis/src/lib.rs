@@ -7,6 +7,7 @@
 mod backups;
 mod budget;
 mod certificates;
+mod command;
 mod control_plane;
 mod custom;
 mod datastore;
@@ -30,6 +31,7 @@ use jiff::Timestamp;
 
 pub use backups::BackupRecord;
 use budget::CancelOnDrop;
+pub use command::command;
 use findings::Findings;
 pub use json::Json;
 pub use report::{Component, Fix, FixAction, Health, LogRef, ObjectRef, Problem, Report, Severity, Tally, Unchecked};

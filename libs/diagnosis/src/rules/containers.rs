@@ -11,9 +11,19 @@ use crate::snapshot::Snapshot;
 use crate::{FixAction, LogRef, ObjectRef, Problem};
 
 pub(super) fn statuses(pod: &Pod) -> impl Iterator<Item = &Value> {
-    ["initContainerStatuses", "containerStatuses"]
-        .into_iter()
-        .flat_map(|list| pod.full["status"][list].items())
+    statuses_in(pod, &["initContainerStatuses", "containerStatuses"])
+}
+
+/// A node can report any name in a status, so only those of the spec's containers count.
+pub(super) fn statuses_in<'a>(
+    pod: &'a Pod,
+    lists: &'static [&'static str],
+) -> impl DoubleEndedIterator<Item = &'a Value> {
+    let specs = specs(pod);
+    lists
+        .iter()
+        .flat_map(|list| pod.full["status"][*list].items())
+        .filter(move |status| specs.contains_key(status["name"].text()))
 }
 
 pub(super) fn log_of(pod: &Pod, status: &Value, previous: bool) -> LogRef {

@@ -176,8 +176,8 @@ fn gateway(node: &Value, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Compon
             .detail("It has failed or was disabled.")
             .since(&lease["spec"]["renewTime"])
             .remedy(format!(
-                "Run `systemctl status keelson-gateway` on the node. If you disabled it, run `kubectl delete lease -n kube-system {}`.",
-                lease.name()
+                "Run `systemctl status keelson-gateway` on the node. If you disabled it, run `{}`.",
+                crate::command("kubectl delete lease -n kube-system", &[lease.name()])
             )),
     };
     (Component::new(GATEWAY, Health::Failing, &problem.detail), Some(problem))

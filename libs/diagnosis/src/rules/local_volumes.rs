@@ -95,11 +95,8 @@ impl LocalVolume<'_> {
     /// The command `keelson volume ACTION` for this volume.
     fn command(&self, action: &str) -> String {
         let claim = &self.object["spec"]["claimRef"];
-        format!(
-            "`keelson volume {action} {}/{}`",
-            claim["namespace"].text(),
-            claim["name"].text()
-        )
+        let claim = format!("{}/{}", claim["namespace"].text(), claim["name"].text());
+        format!("`{}`", crate::command("keelson volume", &[action, &claim]))
     }
 
     fn warning(&self, reason: &'static str, summary: impl AsRef<str>) -> Problem {

@@ -188,7 +188,7 @@ fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem
             .condition(ready)
             .fix_other(FixAction::Open, pod.reference())
     };
-    let mut initializers = pod.full["status"]["initContainerStatuses"].items().iter();
+    let mut initializers = containers::statuses_in(pod, &["initContainerStatuses"]);
     if let Some(status) =
         initializers.rfind(|status| pod.status.phase == "Pending" && status["state"]["running"].is_object())
     {

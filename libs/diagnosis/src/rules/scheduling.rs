@@ -104,15 +104,15 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
             .detail(message)
     };
     let details = format!(
-        "`keelson why pod {} -n {}` shows how many nodes each reason rules out.",
-        pod.name(),
-        pod.namespace()
+        "`{}` shows how many nodes each reason rules out.",
+        crate::command("keelson why pod", &[pod.name(), "-n", pod.namespace()])
     );
     if let Some(node) = cordoned_volume_node(snapshot, pod, message) {
         return Some(
             problem(&format!("its volume is on node {node}, which is cordoned"))
                 .remedy(format!(
-                    "The volume ties the pod to that node. Run `kubectl uncordon {node}`."
+                    "The volume ties the pod to that node. Run `{}`.",
+                    crate::command("kubectl uncordon", &[node])
                 ))
                 .fix_other(FixAction::Uncordon, ObjectRef::core("Node", "", node)),
         );

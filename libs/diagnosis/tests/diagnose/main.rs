@@ -807,3 +807,14 @@ async fn pod_that_waits_for_its_binding_has_been_seen_by_the_scheduler() {
         assert_eq!(outcome(Check::Resources, json!({"pods": [pod]})).await, expected);
     }
 }
+
+#[tokio::test]
+async fn status_of_a_container_that_is_not_in_the_spec_is_ignored() {
+    let mut pod = crashing(1);
+    let real = pod["status"]["containerStatuses"][0].clone();
+    let mut forged = real.clone();
+    forged["name"] = "c; touch marker #".into();
+    pod["status"]["containerStatuses"] = json!([forged, real]);
+    let report = report(Check::Resources, "", json!({"pods": [pod]})).await;
+    assert_eq!(report.problems[0].log.as_ref().unwrap().container, "app");
+}

@@ -10,9 +10,11 @@ use hyper::Method;
 use jiff::Timestamp;
 
 use super::kinds::ApiKind;
-use crate::cluster::api::{ApiClient, ApiStatusError};
+use crate::cluster::api::{ApiClient, ApiStatusError, percent_encode};
 
 const LOG_LINES: usize = 5;
+/// The client passes on only the text of this error.
+const LENGTH_LIMIT_ERROR: &str = "length limit exceeded";
 
 impl Source for ApiClient {
     fn get<'a>(&'a self, get: Get<'a>) -> Pin<Box<dyn Future<Output = Result<Vec<u8>, ReadError>> + Send + 'a>> {
@@ -23,8 +25,7 @@ impl Source for ApiClient {
             body.map(Vec::from)
                 .map_err(|error| match error.downcast_ref::<ApiStatusError>() {
                     Some(status) => ReadError::from_response(status.code, &status.body),
-                    // The client passes on only the text of this error.
-                    None if format!("{error:#}").contains("length limit exceeded") => ReadError::too_large(),
+                    None if format!("{error:#}").contains(LENGTH_LIMIT_ERROR) => ReadError::too_large(),
                     None => ReadError::other(format!("{error:#}")),
                 })
         })
@@ -79,19 +80,9 @@ pub async fn describe(api: &ApiClient, report: &Report) -> String {
     }
     for problem in &report.problems {
         lines.extend(problem_lines(problem));
-        if let Some(LogRef {
-            namespace,
-            pod,
-            container,
-            previous,
-        }) = &problem.log
-        {
-            let flag = if *previous { " --previous" } else { "" };
-            lines.push(format!("  Log: kubectl logs {pod} -n {namespace} -c {container}{flag}"));
-            let path = format!(
-                "/api/v1/namespaces/{namespace}/pods/{pod}/log?container={container}&previous={previous}&tailLines={LOG_LINES}&limitBytes=4096"
-            );
-            match api.read(&path).await {
+        if let Some(log) = &problem.log {
+            lines.push(format!("  Log: {}", log_command(log)));
+            match api.read(&log_path(log)).await {
                 Ok(log) => lines.extend(
                     String::from_utf8_lossy(&log)
                         .lines()
@@ -126,6 +117,22 @@ pub async fn describe(api: &ApiClient, report: &Report) -> String {
             .map(|gap| format!("Not checked: {} ({})", gap.what, gap.why)),
     );
     printable(&lines)
+}
+
+fn log_command(log: &LogRef) -> String {
+    let mut arguments = vec![log.pod.as_str(), "-n", &log.namespace, "-c", &log.container];
+    arguments.extend(log.previous.then_some("--previous"));
+    diagnosis::command("kubectl logs", &arguments)
+}
+
+fn log_path(log: &LogRef) -> String {
+    format!(
+        "/api/v1/namespaces/{}/pods/{}/log?container={}&previous={}&tailLines={LOG_LINES}&limitBytes=4096",
+        percent_encode(&log.namespace),
+        percent_encode(&log.pod),
+        percent_encode(&log.container),
+        log.previous
+    )
 }
 
 /// Tenants and nodes write these texts, and must not control the administrator's terminal.
@@ -176,4 +183,31 @@ pub fn problem_lines(problem: &Problem) -> Vec<String> {
         }
     }
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_name_is_quoted_and_escaped() {
+        let log = LogRef {
+            namespace: "shop".into(),
+            pod: "web".into(),
+            container: "c; d&e #".into(),
+            previous: true,
+        };
+        assert_eq!(log_command(&log), "kubectl logs web -n shop -c 'c; d&e #' --previous");
+        assert_eq!(
+            log_path(&log),
+            "/api/v1/namespaces/shop/pods/web/log?container=c%3B%20d%26e%20%23&previous=true&tailLines=5&limitBytes=4096"
+        );
+    }
+
+    #[tokio::test]
+    async fn length_limit_error_is_recognized() {
+        use http_body_util::{BodyExt, Limited};
+        let error = Limited::new("ab".to_owned(), 1).collect().await.unwrap_err();
+        assert_eq!(error.to_string(), LENGTH_LIMIT_ERROR);
+    }
 }
