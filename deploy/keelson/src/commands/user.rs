@@ -8,12 +8,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use diagnosis::Json;
 use hyper::http::uri::Authority;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::cluster::api::{ApiClient, is_already_exists, percent_encode};
 use crate::cluster::ca_rotation;
+use crate::cluster::config_store::StoredConfig;
 use crate::cluster::kubeconfig::KubeconfigFlags;
 use crate::pki;
 use crate::system::{block_on, output, report};
@@ -23,6 +25,7 @@ const ACCOUNTS: &str = "/api/v1/namespaces/keelson-users/serviceaccounts";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 /// On a user's ServiceAccount and bindings, with its name.
 const USER_LABEL: &str = "keelson.dev/user";
+const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
 const EXPIRY_ANNOTATION: &str = "keelson.dev/expires";
 
 #[derive(clap::Args)]
@@ -128,7 +131,8 @@ async fn add(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
         path.display()
     );
     // A binding to a missing role is valid, and grants nothing.
-    api.get(&format!("{RBAC}/clusterroles/{}", percent_encode(role)))
+    let role = api
+        .get(&format!("{RBAC}/clusterroles/{}", percent_encode(role)))
         .await?;
     api.upsert("/api/v1/namespaces", NAMESPACE, json!({})).await?;
     let account =
@@ -154,7 +158,59 @@ async fn add(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
             return Err(error);
         }
     }
+    if can_run_pods(&role) {
+        warn_of_pod_security(api, arguments).await;
+    }
     Ok(())
+}
+
+fn can_run_pods(role: &Value) -> bool {
+    const WORKLOADS: [&str; 9] = [
+        "*",
+        "cronjobs",
+        "daemonsets",
+        "deployments",
+        "jobs",
+        "pods",
+        "replicasets",
+        "replicationcontrollers",
+        "statefulsets",
+    ];
+    let has_any = |list: &Value, wanted: &[&str]| list.items().iter().any(|item| wanted.contains(&item.text()));
+    role["rules"].items().iter().any(|rule| {
+        has_any(&rule["verbs"], &["*", "create", "patch", "update"]) && has_any(&rule["resources"], &WORKLOADS)
+    })
+}
+
+/// The user exists by now, so whatever cannot be read only counts as not enforced.
+async fn warn_of_pod_security(api: &ApiClient, arguments: &AddArguments) {
+    let stored = StoredConfig::read(api).await.ok().flatten();
+    let is_hardened = stored.is_some_and(|stored| stored.current.config.is_hardened());
+    for namespace in BTreeSet::from_iter(&arguments.namespace) {
+        let path = format!("/api/v1/namespaces/{}", percent_encode(namespace));
+        let object = api.get(&path).await.unwrap_or_default();
+        let level = object["metadata"]["labels"][ENFORCE_LABEL].as_str();
+        if let Some(warning) = pod_security_warning(&arguments.name, namespace, level, is_hardened) {
+            output::line(format_args!("warning: {warning}"));
+        }
+    }
+}
+
+/// `level` is the namespace's label. The hardened profile enforces a level where there is none.
+fn pod_security_warning(user: &str, namespace: &str, level: Option<&str>, is_hardened: bool) -> Option<String> {
+    if namespace == "kube-system" {
+        return Some(format!(
+            "{user} can run pods in kube-system, and so take over the cluster"
+        ));
+    }
+    if level.map_or(is_hardened, |level| level != "privileged") {
+        return None;
+    }
+    let label = format!("{ENFORCE_LABEL}=baseline");
+    let command = diagnosis::command("kubectl label --overwrite namespace", &[namespace, &label]);
+    Some(format!(
+        "without Pod Security in the namespace {namespace}, {user} can become root on any node; to enforce it, run `{command}`"
+    ))
 }
 
 async fn grant_role(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
@@ -286,6 +342,33 @@ mod tests {
         }
         for text in ["api.example", "[fd00::1]", "http://api.example:6443"] {
             assert!(server_address(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn namespace_without_pod_security_gets_a_warning() {
+        for (namespace, level, is_hardened, expected) in [
+            ("shop", None, false, true),
+            ("shop", None, true, false),
+            ("shop", Some("baseline"), false, false),
+            ("shop", Some("privileged"), true, true),
+            ("kube-system", Some("restricted"), true, true),
+        ] {
+            let warning = pod_security_warning("jane", namespace, level, is_hardened);
+            assert_eq!(warning.is_some(), expected, "{namespace} {level:?} {is_hardened}");
+        }
+    }
+
+    #[test]
+    fn only_roles_that_write_workloads_can_run_pods() {
+        for (verb, resource, expected) in [
+            ("*", "*", true),
+            ("patch", "deployments", true),
+            ("list", "pods", false),
+            ("create", "configmaps", false),
+        ] {
+            let role = json!({"rules": [{"verbs": [verb], "resources": [resource]}]});
+            assert_eq!(can_run_pods(&role), expected, "{verb} {resource}");
         }
     }
 }
