@@ -52,10 +52,7 @@ fn moved_database_loses_no_commit_when_participants_are_killed() {
     std::fs::create_dir(&stale).expect("create a stale directory");
     std::fs::write(stale.join("stale"), "").expect("write to it");
     let output = scenario.run(&["move", CLAIM, "--to", scenario.target]);
-    has(
-        &output,
-        &["moves/disk-db-0", "had older data", ".replaced-", "moved to"],
-    );
+    has(&output, &["moves/disk-db-0", "the only copy", ".replaced-", "moved to"]);
     assert!(!stale.join("stale").exists());
     scenario.assert_moved();
     assert_eq!(

@@ -72,7 +72,7 @@ pub struct MoveStatus {
     /// Why the move is waiting or was cancelled, with the remedy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// Where the target keeps older data that it found at the volume's path.
+    /// Where the target keeps the data that it found at the volume's path. It can be newer than the volume's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub set_aside: Option<String>,
 }

@@ -36,7 +36,8 @@ impl WrongDevices {
         let Some(text) = files::read_file(WRONG_DEVICES_FILE)? else {
             return Ok(Self::default());
         };
-        serde_json::from_str(&text).with_context(|| format!("{WRONG_DEVICES_FILE} is damaged; delete it"))
+        serde_json::from_str(&text)
+            .with_context(|| format!("{WRONG_DEVICES_FILE} is damaged; move it aside, and run `keelson fencing check`"))
     }
 
     fn contains(&self, node: &str, device: &FenceDevice) -> bool {

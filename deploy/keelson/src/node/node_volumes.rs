@@ -37,7 +37,12 @@ pub async fn move_away(api: &ApiClient, name: &str, target: &str, may_abandon: b
             _ => others.push(volume.clone()),
         }
     }
-    check_abandoned(name, &others, may_abandon, "they cannot be moved: delete them")?;
+    check_abandoned(
+        name,
+        &others,
+        may_abandon,
+        "they cannot be moved: copy their data and then delete them",
+    )?;
     // `keelson apply` checks a removal before it joins the new nodes.
     if is_dry_run && objects.node(target).is_none() {
         let count = movable.len();

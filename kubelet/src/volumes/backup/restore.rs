@@ -57,7 +57,10 @@ pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: Reposit
             if on_own_thread(move || exchange_if_unused(&thread_job, &object, &request)).await?? {
                 return Ok(());
             }
-            ensure!(Timestamp::now() <= deadline, "a pod still uses the volume; delete it");
+            ensure!(
+                Timestamp::now() <= deadline,
+                "a pod still uses the volume; delete that pod"
+            );
         }
         tokio::time::sleep(IN_USE_POLL_INTERVAL).await;
     }
@@ -244,7 +247,7 @@ fn exchange_if_unused(job: &Job, object: &PersistentVolume, request: &RestoreReq
         ExistingData::SetAside if exists => {
             let set_aside = volume.path.with_added_extension(format!("replaced-{}", request.id));
             fs::rename(&volume.path, &set_aside)?;
-            tracing::warn!(path = %set_aside.display(), "kept the older data of a restored volume");
+            tracing::warn!(path = %set_aside.display(), "kept the data that a restore found, which can be newer than the backup");
             RenameFlags::RENAME_NOREPLACE
         }
         _ => RenameFlags::RENAME_NOREPLACE,

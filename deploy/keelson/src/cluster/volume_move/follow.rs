@@ -30,11 +30,7 @@ pub async fn follow(api: &ApiClient, request: &MoveRequest) -> Result<()> {
     }
     let statuses = volumes.iter().filter_map(|volume| request.status(volume.annotations()));
     for path in statuses.filter_map(|status| status.set_aside) {
-        output::line(format_args!(
-            "{} had older data of the volume; it is now in {}, which you can delete",
-            request.target,
-            printable(&path)
-        ));
+        output::line(describe_set_aside(&request.target, &path));
     }
     output::line(format_args!(
         "switched to {}; deleting the data on {}",
@@ -43,6 +39,14 @@ pub async fn follow(api: &ApiClient, request: &MoveRequest) -> Result<()> {
     until_source_is_removed(api, request).await?;
     output::line(format_args!("moved to {}", request.target));
     Ok(())
+}
+
+/// A node that returns after its volume was restored elsewhere has newer data than that backup.
+pub(super) fn describe_set_aside(target: &str, path: &str) -> String {
+    format!(
+        "warning: {target} already had data of this volume, which is kept in {}. If the volume was restored from a backup since {target} last had it, that is the only copy of what was written after the backup",
+        printable(path)
+    )
 }
 
 /// Why the volumes of a move that has ended are not all on the target.

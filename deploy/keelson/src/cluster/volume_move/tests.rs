@@ -176,3 +176,13 @@ fn status_is_described_without_a_nodes_control_characters() {
         assert_eq!(step + &detail, expected);
     }
 }
+
+#[test]
+fn data_that_was_set_aside_is_not_called_old_or_deletable() {
+    let message = super::follow::describe_set_aside("gamma", "/v/pvc-1.replaced-a");
+    assert!(
+        message.contains("/v/pvc-1.replaced-a") && message.contains("only copy"),
+        "{message}"
+    );
+    assert!(!message.contains("older") && !message.contains("delete"), "{message}");
+}

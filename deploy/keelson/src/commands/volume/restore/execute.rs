@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use api::patch::merge_patch;
 use hyper::Method;
 use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION, RestoreRequest, RestoreStatus};
+use local_volumes::state::CREATED_CONDITION;
 use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 
@@ -324,8 +325,12 @@ pub(super) async fn cancel(api: &ApiClient, claim: &ClaimName) -> Result<()> {
     let has_backup = volume
         .annotation::<local_volumes::backup::BackupStatus>()
         .is_some_and(|status| status.last_good.is_some());
-    if is_restored_volume_name(&volume.name) && !has_backup {
-        output::line("if this restore created the claim, it has no data; delete it");
+    // An earlier restore may have created the claim, and pods may have written to it since.
+    let was_mounted = has_condition(&claim.get(api).await?, CREATED_CONDITION);
+    if is_restored_volume_name(&volume.name) && !has_backup && !was_mounted {
+        output::line(
+            "a restore created this claim, and no pod has used it; to start again, delete it and repeat that restore",
+        );
     }
     Ok(())
 }

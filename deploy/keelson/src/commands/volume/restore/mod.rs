@@ -254,7 +254,10 @@ impl Planner<'_> {
         if self.arguments.new_claim.is_some() {
             bail!("the PersistentVolumeClaim {name} already exists; choose another name for --as");
         }
-        bail!("the PersistentVolumeClaim {name} is not bound to a local volume; delete it first, or use --as")
+        bail!(
+            "the PersistentVolumeClaim {name} is not bound to a local volume; {}",
+            plan::remedy_for_foreign_claim(&claim)
+        )
     }
 
     /// Null if it does not exist.

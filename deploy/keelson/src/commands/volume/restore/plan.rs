@@ -88,6 +88,16 @@ pub(super) fn check_fits(volume: &LocalVolume, point: &RestorePoint) -> Result<(
     Ok(())
 }
 
+/// What to do about a claim that is in the way. Deleting one that has a volume can delete that volume's data.
+pub(super) fn remedy_for_foreign_claim(claim: &Value) -> &'static str {
+    let has_volume = !claim["spec"]["volumeName"].as_str().unwrap_or_default().is_empty();
+    if has_volume {
+        "restore the backup under another name with --as"
+    } else {
+        "it has no volume yet, so delete it first, or use --as"
+    }
+}
+
 pub(super) enum Target {
     Existing(Box<LocalVolume>),
     New {
@@ -204,12 +214,12 @@ fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placem
         lines.push("deletes the volume's present data, including everything written since that backup".to_owned());
     } else if old_node != target_node {
         lines.push(format!(
-            "abandons everything written since that backup; {path} on {old_node} stays until you delete it"
+            "leaves {path} on {old_node}, which is then the only copy of everything written since that backup"
         ));
     }
     if is_relocation(volume, target_node) {
         lines.push(format!(
-            "if {target_node} has older data of the volume, keeps it as {}.replaced-ID",
+            "if {target_node} already has data of the volume, which can be newer than that backup, keeps it as {}.replaced-ID",
             volume.name
         ));
     }
@@ -386,6 +396,14 @@ mod tests {
                 .map(|error| error.to_string());
             assert_eq!(error.is_some(), !expected.is_empty(), "{patch}");
             assert!(error.unwrap_or_default().contains(expected), "{patch}");
+        }
+    }
+
+    #[test]
+    fn only_a_claim_without_a_volume_is_offered_for_deletion() {
+        for (spec, expected) in [(json!({}), true), (json!({"volumeName": "nfs-1"}), false)] {
+            let remedy = remedy_for_foreign_claim(&json!({"spec": spec}));
+            assert_eq!(remedy.contains("delete"), expected, "{remedy}");
         }
     }
 }
