@@ -175,6 +175,29 @@ fn volumes_are_backed_up_and_restored() {
     deleted_claim(fixture, &original);
 }
 
+#[test]
+fn newest_data_is_restored() {
+    let fixture = &Fixture::start();
+    file_replaced_with_the_same_size_and_time(fixture);
+}
+
+fn file_replaced_with_the_same_size_and_time(fixture: &Fixture) {
+    let path = fixture.path_of(DATA);
+    let back_up = |script: &str| {
+        shell(&path, script);
+        fixture.volume(&format!("backup {DATA}"));
+        let annotations = fixture.volume_of(DATA)["metadata"]["annotations"].take();
+        let status = annotations["keelson.dev/backup-status"].as_str().expect("a status");
+        serde_json::from_str::<Value>(status).expect("JSON")["lastGood"]["lastFullRead"].take()
+    };
+    let full_read = back_up("echo 1.2.3 > VERSION; touch -d 2020-01-01 VERSION");
+    assert_eq!(back_up("echo line >> log"), full_read, "an ordinary change");
+    back_up("echo 1.2.4 > new; touch -r VERSION new; mv new VERSION");
+    fixture.volume(&format!("restore {DATA} --as copy"));
+    assert_eq!(shell(&fixture.path_of("copy"), "cat VERSION"), "1.2.4\n");
+    fixture.kubectl("delete pvc copy");
+}
+
 /// Returns the description of the backed-up files.
 fn first_backup(fixture: &Fixture) -> String {
     let path = fixture.path_of(DATA);

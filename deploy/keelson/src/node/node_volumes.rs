@@ -113,7 +113,8 @@ pub fn print_local(name: Option<&str>, directory: &Path) {
     for entry in directory.read_dir().into_iter().flatten().flatten() {
         let path = entry.path().display().to_string();
         // A move leaves its record as a symlink to nothing.
-        let has_data = entry.file_name() != "lost+found" && entry.path().exists();
+        let is_backup_index = entry.path().extension().is_some_and(|extension| extension == "index");
+        let has_data = entry.file_name() != "lost+found" && !is_backup_index && entry.path().exists();
         if has_data && !volumes.iter().any(|volume| volume["spec"]["local"]["path"] == path) {
             lines.push(path);
         }

@@ -8,7 +8,7 @@ use local_volumes::backup::{BackupPolicy, CompletedBackup};
 
 /// A new volume first gets its data, and a short-lived one no repository.
 const FIRST_BACKUP_DELAY: SignedDuration = SignedDuration::from_mins(10);
-/// An incremental backup skips files with an unchanged size and modification time, which a program can fake.
+/// An incremental backup trusts the files' times, and that restic compares with the last good backup.
 const FULL_READ_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// A backup that is further in the future was taken with a wrong clock.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);

@@ -19,6 +19,7 @@ use super::task::Job;
 use super::{RepositoryAccess, confine, schedule};
 use crate::isolation::on_own_thread;
 use crate::stats::dir_usage::{self, DiskUsage};
+use crate::volumes::copy::file_index::FileIndex;
 use crate::volumes::copy::reserve::DiskReserve;
 use crate::volumes::provisioned::ProvisionedVolume;
 
@@ -50,9 +51,12 @@ pub(super) async fn take(job: &Job, request: BackupRequest) -> anyhow::Result<Ba
     let request = Arc::new(request);
     // First, so that no pod is paused for a backup that cannot be stored.
     let restic = on_thread(job, &request, open_repository).await?;
-    let hook_error = copy_between_hooks(job, &request).await?;
+    let VolumeCopy { index, hook_error } = copy_between_hooks(job, &request).await?;
     let time = Timestamp::now();
-    let backup = on_thread(job, &request, move |job, request| upload(job, request, &restic, time)).await?;
+    let backup = on_thread(job, &request, move |job, request| {
+        upload(job, request, &restic, time, &index)
+    })
+    .await?;
     Ok(BackupOutcome { backup, hook_error })
 }
 
@@ -97,8 +101,13 @@ fn open_repository(job: &Job, request: &BackupRequest) -> anyhow::Result<Restic>
     Ok(restic)
 }
 
-/// Returns the error of an `after` hook.
-async fn copy_between_hooks(job: &Job, request: &BackupRequest) -> anyhow::Result<Option<anyhow::Error>> {
+struct VolumeCopy {
+    index: FileIndex,
+    /// The copy is good nevertheless.
+    hook_error: Option<anyhow::Error>,
+}
+
+async fn copy_between_hooks(job: &Job, request: &BackupRequest) -> anyhow::Result<VolumeCopy> {
     let copier = &job.context.copier;
     let slot = copier.wait_for_slot(request.claim.namespace.clone());
     let _slot = job.cancel.run_until_cancelled(slot).await.context("cancelled")?;
@@ -116,12 +125,16 @@ async fn copy_between_hooks(job: &Job, request: &BackupRequest) -> anyhow::Resul
             ..job.volume.clone()
         };
         let copied = copier.copy_data(job.volume.path.clone(), target, request.claim.clone(), &job.cancel);
-        copied.await.context("cannot copy the volume")
+        let index = copied.await.context("cannot copy the volume")?;
+        index.context("the work directory already has a copy")
     };
     let copied = copy.await;
     // Also after a failure, because the first hook may have locked a database.
     let resumed = finish_hooks(job, &request.claim).await;
-    copied.map(|()| resumed.err())
+    Ok(VolumeCopy {
+        index: copied?,
+        hook_error: resumed.err(),
+    })
 }
 
 /// Runs the `after` hooks if they are outstanding, as when the kubelet was killed during a backup.
@@ -137,9 +150,18 @@ pub(super) async fn finish_hooks(job: &Job, claim: &ObjectReference) -> anyhow::
     outcome
 }
 
-fn upload(job: &Job, request: &BackupRequest, restic: &Restic, time: Timestamp) -> anyhow::Result<CompletedBackup> {
+fn upload(
+    job: &Job,
+    request: &BackupRequest,
+    restic: &Restic,
+    time: Timestamp,
+    index: &FileIndex,
+) -> anyhow::Result<CompletedBackup> {
     let previous = request.previous_in(restic);
-    let is_full_read = schedule::needs_full_read(previous, time);
+    let previous_index = job.files.take_index(previous.map(|backup| backup.snapshot.as_str()));
+    let previous_index = previous_index.context("cannot remove the index of the previous backup")?;
+    let may_miss_change = previous_index.is_none_or(|previous| index.has_hidden_change(previous));
+    let is_full_read = may_miss_change || schedule::needs_full_read(previous, time);
     let description = describe(job, &request.volume);
     let tags = description.tags();
     let command = || {
@@ -173,6 +195,9 @@ fn upload(job: &Job, request: &BackupRequest, restic: &Restic, time: Timestamp) 
         })
     })?;
     let snapshot = summary.context("restic reported no snapshot")?;
+    if let Err(error) = job.files.save_index(&snapshot, index) {
+        tracing::warn!(%error, volume = job.name, "cannot save the index of a backup, so the next one reads every file");
+    }
     Ok(CompletedBackup {
         time,
         snapshot,

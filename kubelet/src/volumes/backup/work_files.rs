@@ -1,10 +1,11 @@
 //! The files that backups and restores keep next to a volume, on its file system. No pod can reach them.
 
-use std::fs::{self, DirBuilder};
-use std::io;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use crate::volumes::copy::file_index::FileIndex;
 use crate::volumes::provisioned::{ProvisionedVolume, hidden_sibling};
 use crate::volumes::quota;
 use crate::{state_file, walk};
@@ -42,6 +43,29 @@ impl WorkFiles {
     /// Exists from before the first hook of a backup until after the last.
     pub(super) fn hook_marker(&self) -> PathBuf {
         hidden_sibling(&self.volume, "hooks")
+    }
+
+    fn index_path(&self) -> PathBuf {
+        hidden_sibling(&self.volume, "index")
+    }
+
+    /// Removes the saved index, and returns it if it is that of `snapshot`. An upload that is interrupted may still
+    /// leave a snapshot, which restic then compares with, so no index may outlast the start of one.
+    pub(super) fn take_index(&self, snapshot: Option<&str>) -> io::Result<Option<FileIndex>> {
+        let saved = fs::read(self.index_path()).unwrap_or_default();
+        walk::remove(&self.index_path())?;
+        let entries = snapshot.and_then(|id| saved.strip_prefix(format!("{id}\n").as_bytes()));
+        Ok(entries.map(FileIndex::from_bytes))
+    }
+
+    /// The file appears complete or not at all, because a missing entry would hide a change.
+    pub(super) fn save_index(&self, snapshot: &str, index: &FileIndex) -> io::Result<()> {
+        let partial = self.directory().join("index");
+        let mut file = File::create(&partial)?;
+        writeln!(file, "{snapshot}")?;
+        file.write_all(index.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(partial, self.index_path())
     }
 
     pub(super) fn create_directory(&self, volume: &ProvisionedVolume) -> io::Result<()> {
@@ -106,7 +130,11 @@ struct RestoreRecord {
 pub(in crate::volumes) fn remove_all(volume: &Path) -> io::Result<()> {
     let files = WorkFiles::of(volume);
     files.remove_directory()?;
-    for path in [files.hook_marker(), hidden_sibling(&files.volume, "restores")] {
+    for path in [
+        files.hook_marker(),
+        files.index_path(),
+        hidden_sibling(&files.volume, "restores"),
+    ] {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => (),
@@ -136,6 +164,23 @@ mod tests {
         assert!(files.has_handled("first") && !files.has_handled("second"));
         fs::remove_dir(&volume)?;
         assert!(!files.has_handled("first"));
+        Ok(())
+    }
+
+    #[test]
+    fn index_is_used_once_and_only_for_its_snapshot() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let files = WorkFiles::of(&directory.path().join("pvc-1"));
+        fs::create_dir(files.directory())?;
+        let index = FileIndex::from_bytes(&[7; 32]);
+        for (snapshot, expected) in [(Some("aa"), Some(index.as_bytes())), (Some("a"), None), (None, None)] {
+            files.save_index("aa", &index)?;
+            assert_eq!(files.take_index(snapshot)?.as_ref().map(FileIndex::as_bytes), expected);
+            assert!(files.take_index(Some("aa"))?.is_none());
+        }
+        files.save_index("aa", &index)?;
+        remove_all(&files.volume)?;
+        assert_eq!(fs::read_dir(&directory)?.count(), 0);
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! Runs the copies that kube-controller-manager requests, and reports their results in the PersistentVolumes.
 
+use super::file_index::FileIndex;
 use super::freezer::FrozenCgroup;
 use super::reserve::DiskThresholds;
 use crate::isolation::KeyedSemaphore;
@@ -228,7 +229,7 @@ impl Copier {
         target: ProvisionedVolume,
         claim: ObjectReference,
         cancel: &CancellationToken,
-    ) -> std::io::Result<()> {
+    ) -> std::io::Result<Option<FileIndex>> {
         let copier = self.clone();
         let cancel = cancel.clone();
         tokio::task::spawn_blocking(move || {

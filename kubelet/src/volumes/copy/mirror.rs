@@ -9,6 +9,7 @@
 //!
 //! The source is reached only through descriptors, so that a symlink is never followed and a FIFO or device never opened.
 
+use super::file_index::FileIndex;
 use super::{cannot, file};
 use crate::walk;
 use nix::errno::Errno;
@@ -65,6 +66,8 @@ pub(in crate::volumes) fn changed_within(metadata: &Metadata, period: Duration) 
 pub(super) struct Mirror<'a> {
     source: &'a Path,
     pub target: PathBuf,
+    /// The files that the last pass found up to date.
+    pub index: FileIndex,
     /// Has the copy of each file with hard links, named after the original's inode.
     links: PathBuf,
     /// By the inode of the copy.
@@ -86,6 +89,7 @@ impl<'a> Mirror<'a> {
         Ok(Self {
             source,
             target: staging.join("data"),
+            index: FileIndex::default(),
             links,
             copied: HashMap::new(),
             unconfirmed: HashSet::new(),
@@ -98,6 +102,7 @@ impl<'a> Mirror<'a> {
     /// Returns whether the copy was already up to date.
     pub(super) fn pass(&mut self) -> io::Result<bool> {
         self.changes = 0;
+        self.index = FileIndex::default();
         // An administrator may have replaced the volume itself with a symlink.
         let source = open(self.source, PATH_FLAGS, Mode::empty())?.into();
         let updated = self.update(&source, &self.target.clone(), 0);
@@ -117,6 +122,7 @@ impl<'a> Mirror<'a> {
         }
         if metadata.is_file() && self.is_current(target, version) {
             self.confirm(source, target, &metadata)?;
+            self.index.add(&self.position, &metadata);
         }
         if changes == self.changes && self.is_current(target, version) {
             return Ok(());

@@ -4,6 +4,7 @@
 //! A copy is built in a staging directory and renamed when it is durable, so a volume that exists is complete.
 
 pub(super) mod file;
+pub(super) mod file_index;
 mod freezer;
 pub(crate) mod jobs;
 pub(super) mod mirror;
@@ -15,6 +16,7 @@ use super::provisioned::ProvisionedVolume;
 use super::quota;
 use crate::stats::dir_usage::{self, DiskUsage};
 use crate::walk;
+use file_index::FileIndex;
 use mirror::Mirror;
 use reserve::{DiskReserve, DiskThresholds};
 use std::fs::{DirBuilder, File};
@@ -27,7 +29,7 @@ const PASSES_BEFORE_PAUSE: usize = 3;
 const PASSES_DURING_PAUSE: usize = 10;
 
 /// Creates `target` with the data that `source` had at one instant. If the data keeps changing, calls `pause` and holds
-/// its result while it finishes.
+/// its result while it finishes. Returns the index of the copy, or `None` if `target` already existed.
 ///
 /// # Errors
 ///
@@ -38,16 +40,20 @@ pub(crate) fn create<P>(
     eviction: &DiskThresholds,
     cancel: &CancellationToken,
     pause: impl FnOnce() -> P,
-) -> io::Result<()> {
+) -> io::Result<Option<FileIndex>> {
     let clean_up = || remove_staging(&target.path).map_err(cannot("remove", &staging_path(&target.path)));
     clean_up()?;
+    let mut index = None;
     if !target.path.try_exists().map_err(cannot("read", &target.path))? {
         let built = build(source, target, eviction, cancel, pause).map_err(cannot("create", &target.path));
-        built.and(clean_up())?;
+        let cleaned = clean_up();
+        index = Some(built?);
+        cleaned?;
     }
     // The volume exists, so this sets its size as for a provisioned one.
     target.create().map_err(cannot("set the size of", &target.path))?;
-    target.sync_parent().map_err(cannot("sync", &target.path))
+    target.sync_parent().map_err(cannot("sync", &target.path))?;
+    Ok(index)
 }
 
 /// Adds the operation and its path to a bare system error.
@@ -68,7 +74,7 @@ fn build<P>(
     eviction: &DiskThresholds,
     cancel: &CancellationToken,
     pause: impl FnOnce() -> P,
-) -> io::Result<()> {
+) -> io::Result<FileIndex> {
     if !source.try_exists()? {
         return Err(io::Error::other(
             "the source has no data on this node: no pod has used it yet, or its disk is not mounted",
@@ -108,7 +114,8 @@ fn build<P>(
         }
     }
     nix::unistd::syncfs(&file_system)?;
-    std::fs::rename(&mirror.target, &target.path)
+    std::fs::rename(&mirror.target, &target.path)?;
+    Ok(mirror.index)
 }
 
 fn converge(mirror: &mut Mirror<'_>, passes: usize) -> io::Result<bool> {

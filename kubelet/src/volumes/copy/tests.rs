@@ -53,7 +53,7 @@ impl Disk {
             is_device: false,
             size: 1 << 30,
         };
-        create(&self.0.path().join("source"), &target, eviction, cancel, pause)
+        create(&self.0.path().join("source"), &target, eviction, cancel, pause).map(drop)
     }
 }
 
@@ -284,5 +284,41 @@ fn copy_that_would_cause_evictions_does_not_start_as_root() {
         };
         let error = disk.copy_with(&eviction, &cancelled, || ()).unwrap_err().to_string();
         assert!(error.contains(expected), "{signal:?} {percent}: {error}");
+    }
+}
+
+#[test]
+fn index_shows_the_changes_that_keep_size_and_modification_time_as_root() {
+    let disk = Disk::new("ext4");
+    let copy = || {
+        let target = ProvisionedVolume {
+            path: disk.0.path().join("copy"),
+            is_device: false,
+            size: 1 << 20,
+        };
+        walk::remove(&target.path).unwrap();
+        let source = disk.0.path().join("source");
+        let created = create(
+            &source,
+            &target,
+            &DiskThresholds::default(),
+            &CancellationToken::new(),
+            || (),
+        );
+        created.unwrap().unwrap()
+    };
+    disk.sh("cd source; mkdir a b; echo 1 > a/v; echo 2 > b/v; echo 3 > v; touch -d 2020-01-01 a/v b/v v");
+    for (change, expected) in [
+        ("true", false),
+        ("echo line >> log", false),
+        ("echo line >> log", false),
+        ("cp -p v unpacked; rm log", false),
+        ("echo 4 > v; touch -d 2020-01-01 v", true),
+        ("cp -p a/v new; mv new v", true),
+        ("mv a old; mv b a", true),
+    ] {
+        let previous = FileIndex::from_bytes(copy().as_bytes());
+        disk.sh(&format!("cd source; {change}"));
+        assert_eq!(copy().has_hidden_change(previous), expected, "{change}");
     }
 }
