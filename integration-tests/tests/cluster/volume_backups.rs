@@ -328,6 +328,19 @@ fn hooks_that_fail_or_are_interrupted(fixture: &Fixture) {
     assert!(fixture.kubectl("get events").contains("FailedBackupHook"));
     assert_eq!(fixture.backup_ids(DATA), before);
 
+    eprintln!("--- a hook that would freeze the node's disk does not run");
+    let before_hook = "backup.keelson.dev/before";
+    let original = fixture.kubectl("get pod app-0 -o json");
+    let original =
+        serde_json::from_str::<Value>(&original).expect("JSON")["metadata"]["annotations"][before_hook].take();
+    let set_hook = |script: &str| fixture.kubectl(&format!("annotate --overwrite pod app-0 '{before_hook}={script}'"));
+    set_hook("fsfreeze --help");
+    eventually("the hook is refused", || {
+        let result = fixture.try_volume(&format!("backup {DATA}"));
+        result.is_err_and(|error| error.contains("would stop every volume"))
+    });
+    set_hook(original.as_str().expect("a hook"));
+
     eprintln!("--- the kubelet is killed between the hooks, and no further backup is due");
     fixture.in_pod(": > /data/hang; rm /data/refuse");
     let mut command = fixture.cluster.volume_command(&["backup", DATA]);

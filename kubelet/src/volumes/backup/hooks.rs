@@ -10,9 +10,9 @@ use api::core::v1::Pod;
 use futures_util::future::join_all;
 use proto::cri;
 
+use super::task::Job;
 use crate::cluster::EventKind;
 use crate::runtime::labels;
-use crate::volumes::NodeVolumes;
 
 const BEFORE_ANNOTATION: &str = "backup.keelson.dev/before";
 const AFTER_ANNOTATION: &str = "backup.keelson.dev/after";
@@ -60,12 +60,20 @@ fn command(annotations: &BTreeMap<String, String>, phase: Phase) -> anyhow::Resu
     Ok(Some(command).filter(|command| !command.is_empty()))
 }
 
+/// [`super::thaw`] ends a freeze that this does not find, such as one in a script.
+fn freezes_file_system(command: &[String]) -> bool {
+    let is_separator = |character: char| !(character.is_ascii_alphanumeric() || "_-.".contains(character));
+    let mut words = command.iter().flat_map(|argument| argument.split(is_separator));
+    words.any(|word| matches!(word, "fsfreeze" | "xfs_freeze"))
+}
+
 /// Runs the hooks of all pods at once, and returns the first failure. Each failure is also an event of its pod.
-pub(super) async fn run(volumes: &NodeVolumes, pods: &[Arc<Pod>], phase: Phase) -> anyhow::Result<()> {
+pub(super) async fn run(job: &Job, pods: &[Arc<Pod>], phase: Phase) -> anyhow::Result<()> {
+    let volumes = &job.context.volumes;
     let run_and_report = |pod: &Arc<Pod>| {
         let pod = pod.clone();
         async move {
-            let outcome = run_in_pod(volumes, &pod, phase).await;
+            let outcome = run_in_pod(job, &pod, phase).await;
             let outcome = outcome.with_context(|| format!("the command in the annotation {}", phase.annotation()));
             if let Err(error) = &outcome {
                 let message = format!("{error:#}");
@@ -79,10 +87,16 @@ pub(super) async fn run(volumes: &NodeVolumes, pods: &[Arc<Pod>], phase: Phase) 
     join_all(pods.iter().map(run_and_report)).await.into_iter().collect()
 }
 
-async fn run_in_pod(volumes: &NodeVolumes, pod: &Pod, phase: Phase) -> anyhow::Result<()> {
+async fn run_in_pod(job: &Job, pod: &Pod, phase: Phase) -> anyhow::Result<()> {
+    let volumes = &job.context.volumes;
     let Some(command) = command(pod.annotations(), phase)? else {
         return Ok(());
     };
+    // The file system on a block volume is the pod's own.
+    ensure!(
+        phase == Phase::After || job.volume.is_device || !freezes_file_system(&command),
+        "freezing this volume would stop every volume of the node; remove fsfreeze or xfs_freeze, because the backup is of one instant without it"
+    );
     let mut names = crate::runtime::resources::all_containers(pod).map(|container| &container.name);
     let first = pod.spec.as_ref().and_then(|spec| spec.containers.first());
     let name = match pod.annotations().get(CONTAINER_ANNOTATION) {
@@ -126,5 +140,18 @@ mod tests {
             assert_eq!(parse(text).unwrap().unwrap_or_default(), expected, "{text}");
         }
         assert!(parse(&"x".repeat(MAX_COMMAND_BYTES + 1)).is_err());
+    }
+
+    #[test]
+    fn command_that_freezes_a_file_system_is_recognized() {
+        for (text, expected) in [
+            (r#"["/sbin/fsfreeze", "--freeze", "/vol"]"#, true),
+            ("sync;fsfreeze -f /vol", true),
+            ("xfs_freeze -f /vol", true),
+            ("backup --no-fsfreeze > fsfreeze.log", false),
+        ] {
+            let command = command(&[(BEFORE_ANNOTATION.into(), text.into())].into(), Phase::Before);
+            assert_eq!(freezes_file_system(&command.unwrap().unwrap()), expected, "{text}");
+        }
     }
 }

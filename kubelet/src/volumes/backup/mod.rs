@@ -10,6 +10,7 @@ mod schedule;
 mod sparse;
 mod take;
 mod task;
+mod thaw;
 mod work_files;
 
 use std::collections::HashMap;

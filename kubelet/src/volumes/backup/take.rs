@@ -4,7 +4,7 @@ use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use api::core::v1::{ObjectReference, PersistentVolume};
 use jiff::Timestamp;
 use local_volumes::Progress;
@@ -16,6 +16,7 @@ use volume_backup::{
 
 use super::hooks::{self, Phase};
 use super::task::Job;
+use super::thaw::{FreezeWatch, MAX_FREEZE};
 use super::{RepositoryAccess, confine, schedule};
 use crate::isolation::on_own_thread;
 use crate::stats::dir_usage::{self, DiskUsage};
@@ -114,12 +115,16 @@ async fn copy_between_hooks(job: &Job, request: &BackupRequest) -> anyhow::Resul
 
     let mut pods = copier.writers_of(&request.claim);
     pods.retain(|pod| hooks::has_hooks(pod));
+    let mut watch = None;
     if !pods.is_empty() {
+        let directory = job.files.directory();
+        let started = on_own_thread(move || FreezeWatch::start(&directory, MAX_FREEZE)).await?;
+        watch = Some(started.context("cannot watch the volume's file system")?);
         let marker = job.files.hook_marker();
         on_own_thread(move || std::fs::write(marker, "")).await??;
     }
     let copy = async {
-        hooks::run(&job.context.volumes, &pods, Phase::Before).await?;
+        hooks::run(job, &pods, Phase::Before).await?;
         let target = ProvisionedVolume {
             path: job.files.data(),
             ..job.volume.clone()
@@ -131,9 +136,13 @@ async fn copy_between_hooks(job: &Job, request: &BackupRequest) -> anyhow::Resul
     let copied = copy.await;
     // Also after a failure, because the first hook may have locked a database.
     let resumed = finish_hooks(job, &request.claim).await;
+    let has_thawed = on_own_thread(move || watch.is_some_and(|watch| watch.has_thawed())).await?;
+    let freeze_error = has_thawed.then(|| {
+        anyhow!("the node's file system stayed frozen after a backup hook, so the kubelet thawed it; remove fsfreeze from the hook")
+    });
     Ok(VolumeCopy {
         index: copied?,
-        hook_error: resumed.err(),
+        hook_error: freeze_error.or(resumed.err()),
     })
 }
 
@@ -145,7 +154,7 @@ pub(super) async fn finish_hooks(job: &Job, claim: &ObjectReference) -> anyhow::
         return Ok(());
     }
     let pods = job.context.copier.writers_of(claim);
-    let outcome = hooks::run(&job.context.volumes, &pods, Phase::After).await;
+    let outcome = hooks::run(job, &pods, Phase::After).await;
     on_own_thread(move || std::fs::remove_file(marker)).await??;
     outcome
 }
