@@ -179,6 +179,34 @@ fn volumes_are_backed_up_and_restored() {
 fn newest_data_is_restored() {
     let fixture = &Fixture::start();
     file_replaced_with_the_same_size_and_time(fixture);
+    superseded_claim(fixture);
+}
+
+/// As in a cluster whose own backup is older than the claim that last had the name.
+fn superseded_claim(fixture: &Fixture) {
+    let script = format!(
+        r#"for repository in default/{DATA}/later default/newer/1; do
+            export RESTIC_PASSWORD=$({{ echo $repository; cat '{}/volume-backups.key'; }} | sha256sum | cut -c 1-64)
+            export RESTIC_REPOSITORY=volumes/$repository
+            mkdir -p data; echo 2.0.0 > data/VERSION
+            restic --no-cache init
+            restic --no-cache backup --tag capacity=1,used=1,mode=Filesystem,class=standard,access=ReadWriteOnce data
+        done"#,
+        fixture.cluster.dir().display()
+    );
+    shell(fixture.backups.path(), &script);
+    let path = fixture.path_of(DATA);
+    fs::remove_dir_all(&path).expect("remove the volume");
+    eventually("the loss is reported", || {
+        fixture.volume("list").contains("data missing")
+    });
+    let newest = fixture.backup_ids(DATA).pop().expect("a backup");
+    let restore = format!("restore default/{DATA} --backup {}", &newest[..8]);
+    fixture.assert_fails("restore --lost --yes", &restore);
+    fixture.assert_fails("restore --lost --yes", "default/newer has backups");
+    fixture.assert_fails(&format!("restore {DATA} --yes"), &restore);
+    fixture.volume(&format!("{restore} --yes"));
+    assert_eq!(shell(&path, "cat VERSION"), "2.0.0\n");
 }
 
 fn file_replaced_with_the_same_size_and_time(fixture: &Fixture) {

@@ -78,6 +78,9 @@ pub(super) fn run(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
         let pods = block_on(restore.claim().pods(api))??;
         output::line(restore.describe(&pods, &planner.placement, Timestamp::now()));
     }
+    if arguments.lost == Some(None) {
+        planner.print_missing_claims();
+    }
     if restores.iter().any(Restore::overwrites) && !arguments.yes {
         output::confirm()?;
     }
@@ -117,6 +120,10 @@ impl Planner<'_> {
             !points.is_empty(),
             "{source} has no backups; see `keelson volume backups`"
         );
+        if let Some(volume) = volume {
+            plan::check_not_superseded(volume, &points, self.choice(), Timestamp::now())
+                .with_context(|| source.clone())?;
+        }
         let point = plan::choose_point(&points, own, self.choice(), Timestamp::now()).with_context(|| {
             format!("{source} has no such backup; choose one from `keelson volume backups {source}` with --backup")
         })?;
@@ -158,6 +165,28 @@ impl Planner<'_> {
         Ok((restores, failures))
     }
 
+    /// A restored cluster lacks the claims that were created after its backup.
+    fn print_missing_claims(&self) {
+        let paths = match self.repositories.all() {
+            Ok(paths) => paths,
+            Err(error) => {
+                return output::line(format_args!(
+                    "warning: cannot list the backups of other claims: {error:#}"
+                ));
+            }
+        };
+        let mut claims = Vec::from_iter(paths.into_iter().map(|path| ClaimName {
+            namespace: path.namespace,
+            name: path.claim,
+        }));
+        claims.dedup();
+        for claim in claims.iter().filter(|claim| self.bound_volume(claim).is_none()) {
+            output::line(format_args!(
+                "note: {claim} has backups, but no local volume; if you need it, run `keelson volume restore {claim}` within backup.volumes.keepFor"
+            ));
+        }
+    }
+
     fn plan_if_lost(&self, volume: &LocalVolume) -> Result<Option<Restore>> {
         let pending = RestoreRequest::pending_in_object(&volume.object);
         let is_node_ready = self.placement.is_ready(&volume.node);
@@ -175,18 +204,26 @@ impl Planner<'_> {
         let interrupted = pending
             .as_ref()
             .filter(|request| !matches!(request.existing_data, ExistingData::DeleteIfUnchangedSince(_)));
-        let (repository, choice) = match interrupted {
+        let (points, own, choice) = match interrupted {
             Some(request) if self.arguments.before.is_none() => {
                 let repository = request.repository.parse().map_err(anyhow::Error::msg)?;
-                (repository, PointChoice::Id(&request.snapshot))
+                (
+                    self.repositories.points_in(&repository)?,
+                    None,
+                    PointChoice::Id(&request.snapshot),
+                )
             }
-            _ => (volume.repository.clone(), self.choice()),
+            _ => {
+                let own = Some(&volume.repository);
+                (self.repositories.points_of(&volume.claim(), own)?, own, self.choice())
+            }
         };
-        let points = self.repositories.points_in(&repository)?;
-        if points.is_empty() && is_node_ready && pending.is_none() && !self.was_used(volume)? {
+        plan::check_not_superseded(volume, &points, choice, Timestamp::now())?;
+        let has_backup = points.iter().any(|point| point.repository == volume.repository);
+        if !has_backup && is_node_ready && pending.is_none() && !self.was_used(volume)? {
             return Ok(None);
         }
-        let point = plan::choose_point(&points, None, choice, Timestamp::now())
+        let point = plan::choose_point(&points, own, choice, Timestamp::now())
             .context("it has no backup, or none that is old enough")?;
         self.in_place(volume, point).map(Some)
     }

@@ -1,6 +1,6 @@
 //! What a restore will do, and how that is put to the operator.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use diagnosis::Json;
 use jiff::{SignedDuration, Timestamp};
 use local_volumes::backup::BackupStatus;
@@ -50,6 +50,46 @@ pub(super) fn choose_point<'a>(
         }
     };
     points.iter().rfind(is_match)
+}
+
+/// Fails if another claim with the volume's name has a later backup than the volume itself. In a cluster that was
+/// restored from its own backup, that claim has replaced the volume's, although it now counts as deleted.
+pub(super) fn check_not_superseded(
+    volume: &LocalVolume,
+    points: &[RestorePoint],
+    choice: PointChoice<'_>,
+    now: Timestamp,
+) -> Result<()> {
+    if matches!(choice, PointChoice::Id(_)) {
+        return Ok(());
+    }
+    let newest = choose_point(points, None, choice, now);
+    let Some(other) = newest.filter(|point| point.repository != volume.repository) else {
+        return Ok(());
+    };
+    let command = format!("keelson volume restore {} --backup", volume.claim());
+    let alternative = match choose_point(points, Some(&volume.repository), choice, now) {
+        Some(own) => format!(
+            ", or this claim's backup from {:.0} with `{command} {}`",
+            own.snapshot.time,
+            own.snapshot.short_id()
+        ),
+        None => {
+            let created = volume.object["metadata"]["creationTimestamp"]
+                .text()
+                .parse::<Timestamp>();
+            if created.is_ok_and(|created| other.snapshot.time < created) {
+                // That claim was a predecessor.
+                return Ok(());
+            }
+            String::new()
+        }
+    };
+    bail!(
+        "another claim with this name has a newer backup, from {:.0}, which is removed after backup.volumes.keepFor; restore it with `{command} {}`{alternative}",
+        other.snapshot.time,
+        other.snapshot.short_id()
+    )
 }
 
 /// Whether `--lost` restores the volume. An unfinished restore in place is no reason: the volume may have been in use
@@ -404,6 +444,32 @@ mod tests {
         for (spec, expected) in [(json!({}), true), (json!({"volumeName": "nfs-1"}), false)] {
             let remedy = remedy_for_foreign_claim(&json!({"spec": spec}));
             assert_eq!(remedy.contains("delete"), expected, "{remedy}");
+        }
+    }
+
+    #[test]
+    fn newer_backup_of_another_claim_with_the_name_must_be_chosen_or_declined() {
+        let mut volume = annotated_volume(true, None);
+        volume.object["metadata"]["creationTimestamp"] = hour(2).to_string().into();
+        let newest = |before: Option<i64>| PointChoice::Newest {
+            before: before.map(hour),
+        };
+        let own = point("a", "own", 3);
+        let earlier = point("b", "earlier", 1);
+        let later = point("c", "later", 5);
+        for (points, choice, expected) in [
+            (vec![&earlier, &own], newest(None), &[][..]),
+            (vec![&earlier], newest(None), &[]),
+            (vec![&own, &later], newest(None), &["cccccccc", "aaaaaaaa"]),
+            (vec![&later], newest(None), &["cccccccc"]),
+            (vec![&own, &later], newest(Some(4)), &[]),
+            (vec![&own, &later], PointChoice::Id("aaaaaaaa"), &[]),
+        ] {
+            let points = Vec::from_iter(points.into_iter().cloned());
+            let error = check_not_superseded(&volume, &points, choice, hour(10)).err();
+            let message = error.map(|error| error.to_string()).unwrap_or_default();
+            let offered = Vec::from_iter(message.split("--backup ").skip(1).map(|rest| &rest[..8]));
+            assert_eq!(offered, expected, "{choice:?}: {message}");
         }
     }
 }
