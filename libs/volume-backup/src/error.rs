@@ -45,6 +45,8 @@ impl ResticError {
             "quota exceeded",
         ]) {
             "; free some space"
+        } else if mentions(&["Remove(<lock/"]) && mentions(&["Access Denied"]) {
+            "; allow the S3 key s3:DeleteObject below locks/, also with keepAll"
         } else if mentions(&["Access Denied", "Access Key Id", "signature we calculated"]) {
             "; check the S3 key and its permissions in the cluster configuration"
         } else if mentions(&["x509:"]) {
@@ -120,6 +122,10 @@ mod tests {
             (
                 r#"{"message_type":"exit_error","code":1,"message":"Fatal: write /b: no space left on device"}"#,
                 "restic: write /b: no space left on device; free some space",
+            ),
+            (
+                "Remove(<lock/1a>) failed: Access Denied.",
+                "restic: Remove(<lock/1a>) failed: Access Denied.; allow the S3 key s3:DeleteObject",
             ),
             ("error: open a\u{1b}[2J", "restic: error: open a [2J"),
             ("", "restic: it ended without a message"),

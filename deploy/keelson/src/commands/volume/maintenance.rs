@@ -44,6 +44,7 @@ pub fn run(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
         destination,
         ..block_on(volume_backups::read(api))??
     });
+    repositories.check_can_unlock()?;
     let s3 = config.backup.as_ref().and_then(|backup| backup.s3_config.as_ref());
     let maintenance = Maintenance {
         api,

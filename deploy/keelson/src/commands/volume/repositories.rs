@@ -17,6 +17,8 @@ use crate::system::{block_on, host, output};
 
 /// `/tmp` is often in memory.
 const SCRATCH_PARENT: &str = "/var/tmp";
+/// Has the form of a lock's key, in a repository that cannot exist.
+const ABSENT_LOCK: &str = "_/_/_/locks/access-check";
 
 /// A backup that can be restored.
 #[derive(Clone, Debug)]
@@ -59,6 +61,11 @@ impl Repositories {
             restic: Restic::new(&self.access.destination, path, &password, scratch.path())?,
             _scratch: scratch,
         })
+    }
+
+    /// Call this before taking an exclusive lock. One that stays would end the repository's backups.
+    pub(super) fn check_can_unlock(&self) -> Result<()> {
+        check_can_unlock(&self.access.destination)
     }
 
     pub(super) fn all(&self) -> Result<Vec<RepositoryPath>> {
@@ -198,6 +205,24 @@ fn s3_client(s3: &volume_backup::S3Destination) -> Result<S3Client> {
     S3Client::new(settings, &s3.bucket)
 }
 
+/// S3 checks the permission to delete an object also if there is none.
+fn check_can_unlock(destination: &Destination) -> Result<()> {
+    let Destination::S3(s3) = destination else {
+        return Ok(());
+    };
+    let deleted = block_on(s3_client(s3)?.delete(&format!("{}{ABSENT_LOCK}", s3.prefix)))?;
+    match deleted {
+        // Google Cloud Storage reports that, unlike Amazon S3.
+        Err(error) if error.to_string().starts_with("NoSuchKey") => Ok(()),
+        deleted => deleted.map(drop).with_context(|| {
+            format!(
+                "cannot delete restic's locks, which needs s3:DeleteObject for {}/{}*/locks/*, also with keepAll",
+                s3.bucket, s3.prefix
+            )
+        }),
+    }
+}
+
 /// Refuses settings with which no volume could be backed up.
 pub fn check_access(config: &ClusterConfig) -> Result<()> {
     let Some(settings) = config.volume_backup_settings() else {
@@ -215,5 +240,76 @@ pub fn check_access(config: &ClusterConfig) -> Result<()> {
             )
         })?;
     }
-    Ok(())
+    check_can_unlock(&settings.destination).context("backup.volumes: the nodes' key")?;
+    let own = config.volume_backup_destination();
+    own.filter(|own| *own != settings.destination)
+        .map_or(Ok(()), |own| check_can_unlock(&own))
+        .context("backup.volumes: the key in s3Config")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::TcpListener;
+
+    use serde_json::json;
+
+    use super::*;
+
+    /// An empty bucket, which answers a deletion according to the name of the key. Returns its endpoint.
+    fn start_bucket() -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                let request = String::from_iter(lines.take_while(|line| !line.is_empty()));
+                let is_lock = request.starts_with("DELETE /b/volumes/") && request.contains("/locks/");
+                let (status, body) = if request.starts_with("GET ") {
+                    (200, "<ListBucketResult/>")
+                } else if is_lock && request.contains("Credential=unlocks") {
+                    (204, "")
+                } else if is_lock && request.contains("Credential=google") {
+                    (404, "<Error><Code>NoSuchKey</Code></Error>")
+                } else {
+                    (403, "<Error><Code>AccessDenied</Code></Error>")
+                };
+                let head = format!(
+                    "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}",
+                    body.len()
+                );
+                let _ = write!(stream, "{head}\r\n\r\n{body}");
+            }
+        });
+        endpoint
+    }
+
+    #[test]
+    fn both_keys_must_be_able_to_delete_locks() {
+        testing::require_programs(&["restic"]);
+        let endpoint = start_bucket();
+        for (own, of_nodes, expected) in [
+            ("unlocks", None, None),
+            ("unlocks", Some("google"), None),
+            ("appends", None, Some("the nodes' key")),
+            ("unlocks", Some("appends"), Some("the nodes' key")),
+            ("appends", Some("unlocks"), Some("the key in s3Config")),
+        ] {
+            let backup = json!({
+                "s3": "s3://b",
+                "s3Config": {"endpoint": endpoint, "accessKeyId": own, "secretAccessKey": "s", "keepAll": true},
+                "volumes": {"s3Key": of_nodes.map(|id| json!({"accessKeyId": id, "secretAccessKey": "s"}))},
+            });
+            let config = ClusterConfig {
+                backup: serde_json::from_value(backup).unwrap(),
+                ..ClusterConfig::default()
+            };
+            let error = check_access(&config).err().map(|error| error.to_string());
+            assert_eq!(
+                error,
+                expected.map(|key| format!("backup.volumes: {key}")),
+                "{own} {of_nodes:?}"
+            );
+        }
+    }
 }

@@ -29,7 +29,9 @@ pub(super) enum Depth {
 pub(super) fn run(api: &ApiClient, claim: &str) -> Result<()> {
     let claim = ClaimName::parse(claim, &api.namespace)?;
     let volume = block_on(LocalVolume::of_claim(api, &claim))??;
-    let repository = Repositories::of_cluster(api)?.open(&volume.repository)?;
+    let repositories = Repositories::of_cluster(api)?;
+    repositories.check_can_unlock()?;
+    let repository = repositories.open(&volume.repository)?;
     output::line(format_args!("{claim}: reading {}", repository.restic.url()));
     let has_backup = volume
         .annotation::<BackupStatus>()
