@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use diagnosis::volume_fits_node;
-use local_volumes::JsonAnnotation as _;
 use local_volumes::moves::MoveOrder;
+use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 
 use crate::cluster::api::ApiClient;
@@ -13,6 +13,7 @@ use crate::cluster::volume_move::{self, ClusterObjects, MoveOptions};
 use crate::system::{block_on, output};
 
 const VOLUMES_PATH: &str = "/api/v1/persistentvolumes";
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// Prints the volumes that only this node can use. If there are any, fails unless they `may_be_abandoned`.
 pub async fn check_removal(api: &ApiClient, name: &str, may_be_abandoned: bool) -> Result<()> {
@@ -134,17 +135,39 @@ fn list_own(name: &str) -> Result<Vec<Value>> {
     Ok(volumes)
 }
 
-/// The volumes that have been claimed, and whose node affinity allows this node and no other.
+/// The volumes that have been claimed, and that only this node can use.
 fn tied_to<'a>(name: &str, volumes: &'a [Value], nodes: &[Value]) -> Vec<&'a Value> {
     let (own, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node["metadata"]["name"] == name);
     // The Node may have been deleted with kubectl.
-    let assumed = json!({"metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}}});
+    let assumed = json!({"metadata": {"name": name}});
     let node = own.first().copied().unwrap_or(&assumed);
-    volumes
-        .iter()
-        .filter(|volume| volume["spec"]["claimRef"].is_object() && volume_fits_node(volume, node))
-        .filter(|volume| !others.iter().any(|other| volume_fits_node(volume, other)))
-        .collect()
+    // A kubelet can set its hostname label to any value, and two hosts can have the same one.
+    let hostnames = [&node["metadata"]["name"], &node["metadata"]["labels"][HOSTNAME_LABEL]];
+    let own = [node.clone(), with_name_as_hostname(node)];
+    let others = Vec::from_iter(others.into_iter().map(|other| {
+        if hostnames.contains(&&other["metadata"]["labels"][HOSTNAME_LABEL]) {
+            with_name_as_hostname(other)
+        } else {
+            other.clone()
+        }
+    }));
+    let is_tied = |volume: &&Value| {
+        let metadata = &volume["metadata"];
+        let fits = |node: &Value| volume_fits_node(volume, node);
+        match metadata["labels"][NODE_LABEL].as_str() {
+            // No node can write this label.
+            Some(holder) if metadata["annotations"][PROVISIONED_BY] == PROVISIONER => holder == name,
+            _ => own.iter().any(fits) && !others.iter().any(fits),
+        }
+    };
+    let claimed = volumes.iter().filter(|volume| volume["spec"]["claimRef"].is_object());
+    claimed.filter(is_tied).collect()
+}
+
+fn with_name_as_hostname(node: &Value) -> Value {
+    let mut node = node.clone();
+    node["metadata"]["labels"][HOSTNAME_LABEL] = node["metadata"]["name"].clone();
+    node
 }
 
 fn describe(volume: &Value) -> String {
@@ -187,6 +210,23 @@ mod tests {
                 json!({"spec": {"claimRef": {}}}),
             ];
             assert_eq!(tied_to(name, &volumes, &nodes).len(), expected, "{key}={value}");
+        }
+    }
+
+    #[test]
+    fn hostname_label_of_a_node_hides_no_volume() {
+        let term = json!({"matchExpressions": [{"key": HOSTNAME_LABEL, "operator": "In", "values": ["two"]}]});
+        let spec = json!({"claimRef": {}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+        let built_in = |node: &str| json!({"metadata": {"labels": {NODE_LABEL: node}, "annotations": {PROVISIONED_BY: PROVISIONER}}, "spec": spec});
+        let volumes = [built_in("two"), built_in("one"), json!({"spec": spec})];
+        for hostnames in [["one", "two"], ["two", "two"], ["one", "other"]] {
+            let node = |(name, hostname)| json!({"metadata": {"name": name, "labels": {HOSTNAME_LABEL: hostname}}});
+            let nodes = Vec::from_iter(["one", "two"].into_iter().zip(hostnames).map(node));
+            assert_eq!(
+                tied_to("two", &volumes, &nodes),
+                [&volumes[0], &volumes[2]],
+                "{hostnames:?}"
+            );
         }
     }
 }
