@@ -21,6 +21,36 @@ pub const VOLUMES_DIRECTORY: &str = "keelson.dev/volumes";
 /// A volume has this annotation from the start of a move to its end.
 pub const MOVE: &str = "keelson.dev/move";
 
+/// Leaves room below `PATH_MAX` for the names of a volume and its work files.
+const MAX_DIRECTORY_BYTES: usize = 1024;
+const SHELL_SYNTAX: [char; 14] = ['"', '\'', '`', '$', ';', '&', '|', '<', '>', '(', ')', '*', '?', '\\'];
+
+/// The parent directory of new volumes on a node, without a slash at the end: the StorageClass's, or else the one in
+/// the node's annotation [`VOLUMES_DIRECTORY`].
+///
+/// # Errors
+/// If the path is malformed. The node writes its annotation, and administrators later see the path and paste it.
+pub fn volumes_directory<'a>(of_class: Option<&'a str>, of_node: &'a str, node: &str) -> Result<&'a str, String> {
+    let path = of_class.unwrap_or(of_node).trim_end_matches('/');
+    let has_shell_syntax = of_class.is_none() && path.contains(SHELL_SYNTAX);
+    let is_valid = path.starts_with('/')
+        && path.len() <= MAX_DIRECTORY_BYTES
+        && !path.contains(char::is_control)
+        && !has_shell_syntax
+        && !path.split('/').any(|part| part == "..");
+    if is_valid {
+        return Ok(path);
+    }
+    let expected =
+        format!("expected an absolute path of up to {MAX_DIRECTORY_BYTES} bytes, without `..` or special characters");
+    Err(match of_class {
+        Some(_) => format!("the StorageClass's parameter path: {expected}"),
+        None => {
+            format!("the annotation {VOLUMES_DIRECTORY} of node {node}: {expected}; check its kubelet's --root-dir")
+        }
+    })
+}
+
 /// A value that is stored as JSON in an annotation.
 pub trait JsonAnnotation: Serialize + DeserializeOwned {
     const KEY: &'static str;
@@ -52,4 +82,29 @@ pub struct Progress {
     pub done_bytes: u64,
     /// 0 if unknown.
     pub total_bytes: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_directory_is_a_plain_absolute_path() {
+        let long = "/a".repeat(MAX_DIRECTORY_BYTES);
+        for (of_class, of_node, expected) in [
+            (None, "/var/lib/keelson/volumes/", Some("/var/lib/keelson/volumes")),
+            (None, "/home/José M/.local/volumes", Some("/home/José M/.local/volumes")),
+            (Some("/srv/a&b"), "\n", Some("/srv/a&b")),
+            (Some("data"), "/v", None),
+            (None, "", None),
+            (None, "/v/../etc", None),
+            (None, "/v\nforged line", None),
+            (None, "/v\u{1b}[2J", None),
+            (None, "/v; reboot", None),
+            (None, "/v/$(reboot)", None),
+            (None, &long, None),
+        ] {
+            assert_eq!(volumes_directory(of_class, of_node, "n").ok(), expected, "{of_node:?}");
+        }
+    }
 }

@@ -76,13 +76,7 @@ pub(super) fn named_volume(
     {
         return Err(format!("StorageClass {}: unknown parameter {unknown:?}", class.name()));
     }
-    let root = volumes_directory(Some(class), node);
-    if !root.starts_with('/') {
-        return Err(format!(
-            "StorageClass {}: path: expected an absolute path",
-            class.name()
-        ));
-    }
+    let root = volumes_directory(Some(class), node)?;
     let kubelet = node.status.as_ref().and_then(|status| status.node_info.as_ref());
     if let Some(info) = kubelet
         .filter(|info| !info.kubelet_version.is_empty() && !info.kubelet_version.contains(KEELSON_VERSION_MARKER))
@@ -133,10 +127,11 @@ pub(super) fn named_volume(
 }
 
 /// The parent directory of the class's volumes on the node.
-pub(crate) fn volumes_directory<'a>(class: Option<&'a StorageClass>, node: &'a Node) -> &'a str {
+pub(crate) fn volumes_directory<'a>(class: Option<&'a StorageClass>, node: &'a Node) -> Result<&'a str, String> {
     let of_class = class.and_then(|class| class.parameters.as_ref()?.get(ROOT_PARAMETER));
-    let root = of_class.or_else(|| node.annotations().get(local_volumes::VOLUMES_DIRECTORY));
-    root.map_or(DEFAULT_ROOT, |root| root.trim_end_matches('/'))
+    let of_node = node.annotations().get(local_volumes::VOLUMES_DIRECTORY);
+    let of_node = of_node.map_or(DEFAULT_ROOT, String::as_str);
+    local_volumes::volumes_directory(of_class.map(String::as_str), of_node, node.name())
 }
 
 pub(crate) fn node_affinity(node: &Node) -> VolumeNodeAffinity {
@@ -264,5 +259,16 @@ mod tests {
         claim.spec.get_or_insert_default().data_source = Some(Default::default());
         let refusal = volume(&claim, &StorageClass::default(), &Node::default()).unwrap_err();
         assert!(refusal.contains("remove dataSource"), "{refusal}");
+    }
+
+    #[test]
+    fn node_with_a_malformed_directory_gets_no_volume() {
+        let mut node = Node::default();
+        node.metadata.annotations = Some([(local_volumes::VOLUMES_DIRECTORY.into(), "/v\nforged".into())].into());
+        let refusal = volume(&PersistentVolumeClaim::default(), &StorageClass::default(), &node).unwrap_err();
+        assert!(
+            refusal.contains("keelson.dev/volumes") && !refusal.contains("forged"),
+            "{refusal}"
+        );
     }
 }

@@ -173,7 +173,9 @@ impl ObservedMove<'_> {
         let is_verified =
             |status: &MoveStatus| status.state == MoveState::Verified && status.nonce.as_deref() == Some(self.nonce);
         let is_stopping = members.iter().all(|member| member.request.phase == MovePhase::Stopping);
-        let delay = self.reason_to_wait(request, target);
+        let mut without_helper = members.iter().filter(|member| self.incoming_helper(member).is_none());
+        let path_error = without_helper.find_map(|member| self.directory_on(target, member).err());
+        let delay = path_error.or_else(|| self.reason_to_wait(request, target));
         if is_stopping && delay.is_none() && statuses.iter().all(is_verified) {
             return self.switch(members, target);
         }
@@ -257,6 +259,12 @@ impl ObservedMove<'_> {
         status.unwrap_or_default()
     }
 
+    fn directory_on<'a>(&'a self, target: &'a Node, member: &Member<'_>) -> Result<&'a str, String> {
+        let class_name = predicates::volume::class_of_volume(member.volume);
+        let class = self.classes.iter().find(|class| class.name() == class_name);
+        local_provisioner::volumes_directory(class.map(Arc::as_ref), target)
+    }
+
     /// Creates or updates the helper on the target. Its path never changes.
     fn order_to_receive(&self, member: &Member<'_>, target: &Node) -> Option<MoveChange> {
         let task = objects::receive_task(self.node(&member.request.source)?, self.nonce)?;
@@ -267,9 +275,7 @@ impl ObservedMove<'_> {
             return (updated != *helper).then_some(MoveChange::Update(updated));
         }
         let volume = member.volume.name();
-        let class_name = predicates::volume::class_of_volume(member.volume);
-        let class = self.classes.iter().find(|class| class.name() == class_name);
-        let directory = local_provisioner::volumes_directory(class.map(Arc::as_ref), target);
+        let directory = self.directory_on(target, member).ok()?;
         let order = MoveOrder {
             id: self.id.to_owned(),
             volume: volume.to_owned(),

@@ -337,3 +337,22 @@ fn expansion_reaches_the_target_and_a_stranded_pod_is_deleted() {
     model.settle();
     assert!(model.pods.is_empty());
 }
+
+#[test]
+fn move_waits_while_the_target_names_a_malformed_directory() {
+    let mut model = Model::copying();
+    model.volumes.retain(|volume| VOLUMES.contains(&volume.name()));
+    let annotations = Arc::make_mut(&mut model.nodes[1])
+        .metadata
+        .annotations
+        .get_or_insert_default();
+    annotations.insert(local_volumes::VOLUMES_DIRECTORY.into(), "/n2\nforged".into());
+    model.settle();
+    assert_eq!(model.task(INCOMING[0]), None);
+    let status = MoveStatus::from_annotations(model.get("pvc-a").unwrap().annotations()).unwrap();
+    assert!(status.error.unwrap().contains("keelson.dev/volumes of node n2"));
+
+    model.nodes[1] = node("n2", "True");
+    model.settle();
+    assert!(model.task(INCOMING[0]).is_some());
+}

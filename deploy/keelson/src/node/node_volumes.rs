@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use diagnosis::volume_fits_node;
-use local_volumes::moves::MoveOrder;
+use local_volumes::moves::{MoveOrder, printable};
 use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 
@@ -174,7 +174,8 @@ fn describe(volume: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
     let spec = &volume["spec"];
     let location = match spec["local"]["path"].as_str() {
-        Some(path) => path.to_owned(),
+        // An earlier release took it from the node unchecked.
+        Some(path) => printable(path),
         None => format!("PersistentVolume {}", text(&volume["metadata"]["name"])),
     };
     if spec["claimRef"]["namespace"].is_null() {

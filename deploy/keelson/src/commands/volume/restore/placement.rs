@@ -38,7 +38,7 @@ impl Location {
         json!({
             "metadata": {"labels": {NODE_LABEL: self.node}},
             "spec": {
-                "local": {"path": format!("{}/{volume}", self.directory.trim_end_matches('/'))},
+                "local": {"path": format!("{}/{volume}", self.directory)},
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_host]}]}},
             },
         })
@@ -115,13 +115,13 @@ impl Placement {
         ensure!(has_condition(node, "Ready"), "the node {name} is not Ready");
         let metadata = &node["metadata"];
         let supported = metadata["annotations"][RESTORE_SUPPORT_ANNOTATION].as_str();
-        let directory = supported.and(
-            class["parameters"]["path"]
-                .as_str()
-                .or(metadata["annotations"][VOLUMES_DIRECTORY].as_str()),
+        ensure!(
+            supported.is_some(),
+            "the kubelet of {name} cannot restore volumes; upgrade it"
         );
-        let directory =
-            directory.with_context(|| format!("the kubelet of {name} cannot restore volumes; upgrade it"))?;
+        let of_node = metadata["annotations"][VOLUMES_DIRECTORY].as_str().unwrap_or_default();
+        let directory = local_volumes::volumes_directory(class["parameters"]["path"].as_str(), of_node, name);
+        let directory = directory.map_err(anyhow::Error::msg)?;
         Ok(Location {
             node: name.to_owned(),
             hostname: metadata["labels"][HOSTNAME_LABEL].as_str().unwrap_or(name).to_owned(),
@@ -205,5 +205,14 @@ mod tests {
         let placement = placement();
         let chosen = ["x", "x", "x", "y"].map(|lost| placement.choose(None, Some(lost), &Value::Null).unwrap().node);
         assert_eq!(chosen, ["f-free", "f-free", "f-free", "e-busy"]);
+    }
+
+    #[test]
+    fn node_with_a_malformed_directory_is_not_chosen() {
+        let forged = json!({"metadata": {"annotations": {VOLUMES_DIRECTORY: "/v\nforged"}}});
+        let placement = Placement::new(vec![node("a", forged), node("b", json!({}))], std::iter::empty());
+        assert_eq!(placement.choose(None, None, &Value::Null).unwrap().node, "b");
+        let error = placement.choose(Some("a"), None, &Value::Null).unwrap_err();
+        assert!(error.to_string().contains(VOLUMES_DIRECTORY), "{error}");
     }
 }

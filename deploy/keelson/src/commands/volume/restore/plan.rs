@@ -243,7 +243,7 @@ fn is_relocation(volume: &LocalVolume, target_node: &str) -> bool {
 
 fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placement) -> Vec<String> {
     let old_node = &volume.node;
-    let path = volume.object["spec"]["local"]["path"].as_str().unwrap_or_default();
+    let path = format::untrusted(volume.object["spec"]["local"]["path"].text());
     let has_no_data = has_no_data(volume);
     let mut lines = Vec::new();
     if has_no_data && placement.is_ready(old_node) {
