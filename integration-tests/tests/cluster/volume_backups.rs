@@ -482,7 +482,12 @@ fn missing_data(fixture: &Fixture, original: &str) {
 fn lost_node(fixture: &Fixture, original: &str) {
     assert!(fixture.volume("restore --lost").contains("no volume is lost"));
     fixture.cluster.kill("node-1", "kubelet");
+    let secrets = || fixture.kubectl("get secrets -n kube-system -o name");
+    assert!(secrets().contains("keelson-volume-backup-node-1"));
     fixture.kubectl("delete node node-1");
+    eventually("the node's credentials are withdrawn", || {
+        !secrets().contains("keelson-volume-backup-node-1")
+    });
     fixture.assert_fails("restore --lost", "use --yes");
     fixture.volume("restore --lost node-1 --yes");
     fixture.wait_for_pod("node-2");

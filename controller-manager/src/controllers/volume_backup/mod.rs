@@ -31,6 +31,12 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
             }
         }
     });
+    let node_queue = queue.clone();
+    setup.informers.nodes.on_event(move |event| {
+        if !matches!(event, Event::Updated { .. }) {
+            node_queue.add(event.object().key());
+        }
+    });
     let secret_queue = queue.clone();
     let on_settings = enqueue_all.clone();
     setup.informers.volume_backup_secrets.on_event(move |event| {
@@ -84,7 +90,8 @@ impl VolumeBackupController {
     async fn reconcile(&self, node: &str) -> Result<Action, Error> {
         let volumes = self.caches.persistent_volumes.by_index(NODE, node);
         let observed = volumes.into_iter().map(|volume| self.observe(volume)).collect();
-        let plan = plan::plan(self.settings()?.as_ref(), observed, Timestamp::now());
+        let has_node = self.caches.nodes.get(&ObjectKey::new("", node)).is_some();
+        let plan = plan::plan(self.settings()?.as_ref(), has_node, observed, Timestamp::now());
         // First, so that a kubelet that sees a policy finds its password.
         self.write_credentials(node, plan.credentials).await?;
         for (volume, policy) in plan.policy_changes {

@@ -70,7 +70,14 @@ impl ObservedVolume {
     }
 }
 
-pub(super) fn plan(cluster: Option<&ClusterSettings>, mut volumes: Vec<ObservedVolume>, now: Timestamp) -> NodePlan {
+/// The volumes of a removed node keep their policies, so that their backups count as overdue. The host may still have
+/// a valid certificate, so it gets no credentials.
+pub(super) fn plan(
+    cluster: Option<&ClusterSettings>,
+    has_node: bool,
+    mut volumes: Vec<ObservedVolume>,
+    now: Timestamp,
+) -> NodePlan {
     volumes.sort_by_cached_key(|observed| {
         let created = observed.volume.metadata.creation_timestamp.as_ref();
         (created.map(|time| time.0), observed.volume.name().to_owned())
@@ -92,7 +99,7 @@ pub(super) fn plan(cluster: Option<&ClusterSettings>, mut volumes: Vec<ObservedV
     repositories.truncate(MAX_PASSWORDS_PER_NODE);
     repositories.extend(volumes.iter().filter_map(ObservedVolume::restore_repository));
     let credentials = cluster
-        .filter(|_| !repositories.is_empty())
+        .filter(|_| has_node && !repositories.is_empty())
         .map(|cluster| NodeCredentials {
             destination: cluster.settings.destination.clone(),
             passwords: repositories
@@ -177,7 +184,7 @@ mod tests {
             ("another claim of that name", plain(), successor, plain(), false),
         ] {
             let volumes = vec![observed(volume, claim, namespace)];
-            let plan = plan(Some(&cluster()), volumes, Timestamp::UNIX_EPOCH);
+            let plan = plan(Some(&cluster()), true, volumes, Timestamp::UNIX_EPOCH);
             assert_eq!(plan.policy_changes.len(), usize::from(expected), "{case}");
             assert_eq!(password_uids(&plan), &["1"][..usize::from(expected)], "{case}");
         }
@@ -191,7 +198,7 @@ mod tests {
         };
         let changes = |cluster: Option<&ClusterSettings>, current: BackupPolicy| {
             let volume = observed(annotated(BackupPolicy::KEY, &current.to_text()), json!({}), json!({}));
-            let plan = plan(cluster, vec![volume], Timestamp::MAX);
+            let plan = plan(cluster, true, vec![volume], Timestamp::MAX);
             assert_eq!(plan.credentials.is_some(), cluster.is_some());
             Vec::from_iter(plan.policy_changes.into_iter().map(|(_, policy)| policy))
         };
@@ -214,9 +221,17 @@ mod tests {
                 local_volumes::restore::RestoreStatus::KEY: status.to_string(),
             });
             let volume = observed(json!({"metadata": {"annotations": annotations}}), json!({}), json!({}));
-            let plan = plan(Some(&cluster()), vec![volume], Timestamp::UNIX_EPOCH);
+            let plan = plan(Some(&cluster()), true, vec![volume], Timestamp::UNIX_EPOCH);
             assert_eq!(password_uids(&plan), expected);
             assert_eq!(plan.completed_restores.len(), 2 - expected.len());
         }
+    }
+
+    #[test]
+    fn removed_node_gets_no_credentials() {
+        let volume = observed(json!({}), json!({}), json!({}));
+        let plan = plan(Some(&cluster()), false, vec![volume], Timestamp::UNIX_EPOCH);
+        assert!(plan.credentials.is_none());
+        assert!(matches!(plan.policy_changes[..], [(_, Some(_))]));
     }
 }
