@@ -172,7 +172,7 @@ impl VolumeCollector {
     }
 }
 
-fn first_use(claim: &PersistentVolumeClaim) -> Option<Timestamp> {
+pub(crate) fn first_use(claim: &PersistentVolumeClaim) -> Option<Timestamp> {
     let conditions = claim.status.as_ref()?.conditions.as_ref()?;
     let created = conditions
         .iter()

@@ -354,6 +354,11 @@ fn hooks_that_fail_or_are_interrupted(fixture: &Fixture) {
     fixture.assert_fails(&format!("backup {DATA}"), "exit code 1");
     assert_eq!(fixture.in_pod("cat /data/hook"), "after\n");
     assert!(fixture.kubectl("get events").contains("FailedBackupHook"));
+    eventually("the claim's owner sees the failure", || {
+        fixture
+            .kubectl(&format!("describe pvc {DATA}"))
+            .contains("VolumeBackupFailed")
+    });
     assert_eq!(fixture.backup_ids(DATA), before);
 
     eprintln!("--- a hook that would freeze the node's disk does not run");

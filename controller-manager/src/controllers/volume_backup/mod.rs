@@ -1,23 +1,30 @@
 //! Decides which local volumes are backed up, and gives each node the passwords of its own volumes' repositories.
+//! Reports their problems on the claims.
 
 mod plan;
+mod warnings;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use api::core::v1::{PersistentVolume, Secret};
 use api::meta::ObjectMeta;
 use api::{ByteString, Object, ObjectKey};
-use client::{Client, DeleteParams, Event};
+use client::{Client, DeleteParams, Event, EventRecorder, EventType};
 use controller::{Action, Error, Queue};
 use jiff::Timestamp;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::BackupPolicy;
 use local_volumes::restore::{ORIGIN_ANNOTATION, RestoreRequest};
+use local_volumes::state::VolumeState;
+use parking_lot::Mutex;
 use volume_backup::secrets::{self, NodeCredentials};
 
 use super::persistent_volume::copy::node_of;
 use crate::setup::{Caches, ControllerSetup, LazyCache, NODE};
+use crate::volume_metrics::first_use;
 use plan::{ClusterSettings, ObservedVolume};
+use warnings::RecordedWarnings;
 
 pub(crate) fn start(setup: &mut ControllerSetup) {
     let queue = setup.queue("volume_backup");
@@ -58,8 +65,14 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
     });
 
     let client = setup.client.clone();
+    let events = setup.events("volume-backup-controller");
     setup.run("volume_backup", queue, 1, move |caches| {
-        let controller = Arc::new(VolumeBackupController { client, caches });
+        let controller = Arc::new(VolumeBackupController {
+            client,
+            caches,
+            events,
+            recorded: Mutex::default(),
+        });
         move |key: ObjectKey| {
             let controller = controller.clone();
             async move { controller.reconcile(&key.name).await }
@@ -84,12 +97,21 @@ fn changes_opt_out<K: Object>(event: &Event<K>) -> bool {
 struct VolumeBackupController {
     client: Client,
     caches: Caches,
+    events: EventRecorder,
+    recorded: Mutex<RecordedWarnings>,
 }
 
 impl VolumeBackupController {
     async fn reconcile(&self, node: &str) -> Result<Action, Error> {
         let volumes = self.caches.persistent_volumes.by_index(NODE, node);
-        let observed = volumes.into_iter().map(|volume| self.observe(volume)).collect();
+        let observed = Vec::from_iter(volumes.into_iter().map(|volume| self.observe(volume)));
+        self.warn_owners(&observed);
+        // A warning must be repeated, and a backup becomes overdue without any change.
+        let action = if observed.is_empty() {
+            Action::Done
+        } else {
+            Action::RequeueAfter(warnings::REPEAT_INTERVAL)
+        };
         let has_node = self.caches.nodes.get(&ObjectKey::new("", node)).is_some();
         let plan = plan::plan(self.settings()?.as_ref(), has_node, observed, Timestamp::now());
         // First, so that a kubelet that sees a policy finds its password.
@@ -112,7 +134,24 @@ impl VolumeBackupController {
             let updated = self.client.api::<PersistentVolume>().update(&volume).await;
             updated.map_err(Error::client(format!("end the restore of {}", volume.name())))?;
         }
-        Ok(Action::Done)
+        Ok(action)
+    }
+
+    fn warn_owners(&self, volumes: &[ObservedVolume]) {
+        let now = Instant::now();
+        let mut recorded = self.recorded.lock();
+        recorded.expire(now);
+        for observed in volumes {
+            let Some(claim) = observed.own_claim() else { continue };
+            let annotations = observed.volume.annotations();
+            let state = VolumeState::read(&|key| annotations.get(key).map(String::as_str), first_use(claim));
+            for warning in warnings::of_volume(&state, Timestamp::now()) {
+                if recorded.insert(claim.uid(), &warning, now) {
+                    self.events
+                        .event(claim, EventType::Warning, warning.reason, warning.message);
+                }
+            }
+        }
     }
 
     fn observe(&self, volume: Arc<PersistentVolume>) -> ObservedVolume {

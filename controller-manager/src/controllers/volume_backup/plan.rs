@@ -50,10 +50,16 @@ pub(super) fn repository_of(volume: &PersistentVolume) -> Option<RepositoryPath>
 }
 
 impl ObservedVolume {
+    /// `None` if the claim is gone, or is a later one with the same name.
+    pub(super) fn own_claim(&self) -> Option<&PersistentVolumeClaim> {
+        let repository = repository_of(&self.volume)?;
+        self.claim.as_deref().filter(|claim| claim.uid() == repository.uid)
+    }
+
     /// The repository, if the volume should be backed up.
     fn backup_repository(&self) -> Option<RepositoryPath> {
         let repository = repository_of(&self.volume)?;
-        let claim = self.claim.as_ref().filter(|claim| claim.uid() == repository.uid)?;
+        let claim = self.own_claim()?;
         let is_bound = self.volume.status.as_ref()?.phase.as_deref() == Some("Bound");
         let is_ephemeral = claim.controller().is_some_and(|owner| owner.kind == "Pod");
         let namespace_wants = || wants_backups(self.namespace.as_ref()?.annotations());
