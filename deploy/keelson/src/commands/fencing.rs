@@ -4,12 +4,14 @@ use anyhow::{Result, ensure};
 
 use super::setup::load_node_list;
 use crate::cluster::api::ApiClient;
-use crate::cluster::fencing::FencingState;
-use crate::cluster::fencing::plan::Step;
+use crate::cluster::fencing::plan::{Step, WaitReason};
+use crate::cluster::fencing::{FencingState, leftovers};
 use crate::cluster::nodes;
 use crate::node::{fence_devices, fencing, services};
 use crate::system::fence_agent::Power;
 use crate::system::{block_on, output, report};
+
+const MAX_NAMED_LEFTOVERS: usize = 3;
 
 #[derive(clap::Subcommand)]
 pub enum FencingCommand {
@@ -82,6 +84,11 @@ async fn describe_nodes(api: &ApiClient) -> Result<Vec<String>> {
             Step::PowerOff => "lost, and being powered off".to_owned(),
             Step::PowerOn => "fenced, and being powered on".to_owned(),
             Step::Release => "has rebooted, and its out-of-service taint can be removed".to_owned(),
+            Step::Wait(reason @ WaitReason::Leftovers) => {
+                let names = leftovers(api, name, node).await?;
+                let shown = names[..names.len().min(MAX_NAMED_LEFTOVERS)].join(", ");
+                format!("{reason} ({} left, such as {shown})", names.len())
+            }
             Step::Wait(reason) => reason.to_string(),
             Step::Forget => continue,
         };

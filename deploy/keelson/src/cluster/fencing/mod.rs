@@ -8,11 +8,13 @@ mod simulation;
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
+use api::core::v1::{Taint, Toleration};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::api::{ApiClient, percent_encode};
 use super::config_store::digest;
-use super::workloads::has_condition;
+use super::workloads::{self, has_condition};
 use crate::config::fencing::FencingSettings;
 use plan::{FencingRecord, NodeState, Observed, OutOfService, Step};
 
@@ -110,20 +112,25 @@ async fn set_fenced(api: &impl FencingApi, name: &str, node: &Value, is_fenced: 
     api.patch(&format!("{NODES}/{name}"), &patch).await.map(drop)
 }
 
-/// Whether the taint has yet to remove this pod.
-fn is_leftover(pod: &Value) -> bool {
+/// Whether the node's out-of-service taint, which has this value, has yet to remove the pod.
+fn is_leftover(pod: &Value, taint_value: &str) -> bool {
+    let taint = Taint {
+        key: OUT_OF_SERVICE.into(),
+        value: Some(taint_value.into()),
+        effect: "NoExecute".into(),
+        ..Taint::default()
+    };
+    // The function that taint eviction uses. With any other, a pod could stay and be waited for.
     let tolerates = |toleration: &Value| {
-        let text = |field: &str| toleration[field].as_str().unwrap_or_default();
-        ["", OUT_OF_SERVICE].contains(&text("key"))
-            && text("operator") == "Exists"
-            && ["", "NoExecute"].contains(&text("effect"))
+        Toleration::deserialize(toleration).is_ok_and(|toleration| predicates::node::tolerates(&toleration, &taint))
     };
     let has_ended = pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed";
     let stays = pod["metadata"]["deletionTimestamp"].is_null() && items(&pod["spec"]["tolerations"]).any(tolerates);
-    !(has_ended || super::workloads::is_static(pod) || stays)
+    !(has_ended || workloads::is_static(pod) || stays)
 }
 
-async fn has_leftovers(api: &impl FencingApi, name: &str, node: &Value) -> Result<bool> {
+/// Names the pods, or else the volume attachments, that keep a fenced node from returning to service.
+pub async fn leftovers(api: &impl FencingApi, name: &str, node: &Value) -> Result<Vec<String>> {
     let pods = api
         .list(&format!("/api/v1/pods?fieldSelector=spec.nodeName={name}"), "")
         .await?;
@@ -132,19 +139,23 @@ async fn has_leftovers(api: &impl FencingApi, name: &str, node: &Value) -> Resul
     let fenced_at = taint.and_then(|taint| taint["timeAdded"].as_str());
     let is_older =
         |pod: &&Value| fenced_at.is_none_or(|time| pod["metadata"]["creationTimestamp"].as_str() < Some(time));
-    if pods.iter().filter(is_older).any(is_leftover) {
-        return Ok(true);
-    }
+    let value = taint.and_then(|taint| taint["value"].as_str()).unwrap_or_default();
+    let remaining = pods.iter().filter(is_older).filter(|pod| is_leftover(pod, value));
+    let remaining = Vec::from_iter(remaining.map(|pod| format!("pod {}", workloads::key(pod))));
     // The volumes of a pod that tolerates the taint stay attached.
     let running = pods.iter().filter(|pod| pod["status"]["phase"] == "Running");
     let mut volumes = running.flat_map(|pod| items(&pod["spec"]["volumes"]));
-    if volumes.any(|volume| volume["persistentVolumeClaim"].is_object() || volume["ephemeral"].is_object()) {
-        return Ok(false);
+    let keeps_volumes =
+        volumes.any(|volume| volume["persistentVolumeClaim"].is_object() || volume["ephemeral"].is_object());
+    if !remaining.is_empty() || keeps_volumes {
+        return Ok(remaining);
     }
     let attachments = api.list("/apis/storage.k8s.io/v1/volumeattachments", "").await?;
-    Ok(attachments
+    let own = attachments
         .iter()
-        .any(|attachment| attachment["spec"]["nodeName"] == name))
+        .filter(|attachment| attachment["spec"]["nodeName"] == name);
+    let names = own.map(|attachment| attachment["metadata"]["name"].as_str().unwrap_or_default());
+    Ok(names.map(|name| format!("VolumeAttachment {name}")).collect())
 }
 
 pub struct FencingState {
@@ -201,7 +212,7 @@ impl FencingState {
     pub async fn next_step(&self, api: &impl FencingApi, name: &str, settings: &FencingSettings) -> Result<Step> {
         let mut observed = self.observe(name, settings);
         if matches!(plan::decide(&observed), Step::PowerOn | Step::Release) {
-            observed.has_leftovers = has_leftovers(api, name, &self.nodes[name]).await?;
+            observed.has_leftovers = !leftovers(api, name, &self.nodes[name]).await?.is_empty();
         }
         Ok(plan::decide(&observed))
     }
@@ -250,7 +261,11 @@ mod tests {
     #[test]
     fn pods_that_the_taint_never_removes_are_not_waited_for() {
         let tolerates_all = json!({"tolerations": [{"operator": "Exists"}]});
+        let tolerates_value =
+            |value: &str| json!({"tolerations": [{"key": OUT_OF_SERVICE, "operator": "Equal", "value": value}]});
         for (pod, expected) in [
+            (json!({"spec": tolerates_value("fenced-1")}), false),
+            (json!({"spec": tolerates_value("fenced-2")}), true),
             (json!({"status": {"phase": "Running"}}), true),
             (
                 json!({"spec": {"tolerations": [{"operator": "Exists", "effect": "NoSchedule"}]}}),
@@ -267,7 +282,7 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(is_leftover(&pod), expected, "{pod}");
+            assert_eq!(is_leftover(&pod, "fenced-1"), expected, "{pod}");
         }
     }
 }
