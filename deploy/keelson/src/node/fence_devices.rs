@@ -14,20 +14,19 @@ use crate::cluster::config_sealed::SealedValue;
 use crate::cluster::nodes::{self, ClusterNode};
 use crate::config::fencing::FencingSettings;
 use crate::system::block_on;
-use crate::system::fence_agent::{FenceDevice, Power};
+use crate::system::fence_agent::{FenceDevice, Power, name_device};
 
 /// The failures of the agent's last test, one per line, for `keelson status`.
 const PROBLEM_FILE: &str = "/run/keelson-config/fencing";
 const WRONG_DEVICES_FILE: &str = "/var/lib/keelson/fencing/wrong-devices.json";
-const WRONG_DEVICE: &str =
-    "its device reported that the power is off while the node was Ready, so it belongs to another host";
+const WRONG_DEVICE: &str = "its device reported that the power is off while the node was Ready, so it belongs to another host, or feeds only one of its power supplies";
 const CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(900);
 /// How often to look for new settings, which are tested at once.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The devices that belong to another host, by node name. On disk, because the finding cannot be repeated once the node
-/// has failed.
+/// The devices that belong to another host, by node name and one per line. On disk, because the finding cannot be
+/// repeated once the node has failed.
 #[derive(Default, Serialize, Deserialize)]
 struct WrongDevices(BTreeMap<String, String>);
 
@@ -41,7 +40,19 @@ impl WrongDevices {
     }
 
     fn contains(&self, node: &str, device: &FenceDevice) -> bool {
-        self.0.get(node) == Some(&identity(device))
+        let identity = identity(device);
+        self.0
+            .get(node)
+            .is_some_and(|lines| lines.split('\n').any(|line| line == identity))
+    }
+
+    fn insert(&mut self, node: &str, device: &FenceDevice) {
+        let identity = identity(device);
+        let lines = match self.0.remove(node) {
+            Some(others) => format!("{others}\n{identity}"),
+            None => identity,
+        };
+        self.0.insert(node.to_owned(), lines);
     }
 }
 
@@ -68,6 +79,26 @@ fn validate_status(status: Result<Power>, is_alive: impl FnOnce() -> bool, was_w
     }
 }
 
+/// Tests each of a node's devices, and adds those that belong to another host to `wrong`.
+fn check_node(
+    name: &str,
+    devices: &[FenceDevice],
+    is_alive: impl Fn() -> bool,
+    known: &WrongDevices,
+    wrong: &mut WrongDevices,
+) -> Result<Power> {
+    let mut results = Vec::new();
+    for (index, device) in devices.iter().enumerate() {
+        let result = validate_status(device.check(), &is_alive, known.contains(name, device));
+        if result.as_ref().is_err_and(|error| error.to_string() == WRONG_DEVICE) {
+            wrong.insert(name, device);
+        }
+        results.push(name_device(result, index, devices));
+    }
+    let readings: Vec<Power> = results.into_iter().collect::<Result<_>>()?;
+    Ok(Power::of_node(&readings))
+}
+
 /// Tests every device, passes on each result, and saves the failures. Returns their number.
 pub fn check(
     settings: &FencingSettings,
@@ -78,15 +109,13 @@ pub fn check(
     let wrong_devices = WrongDevices::load()?;
     let mut wrong = WrongDevices::default();
     for name in settings.nodes.keys() {
-        let device = settings.device(name).context("no fence device")?;
-        let result = validate_status(
-            device.check(),
+        let result = check_node(
+            name,
+            &settings.devices(name),
             || is_alive(name, nodes),
-            wrong_devices.contains(name, &device),
+            &wrong_devices,
+            &mut wrong,
         );
-        if result.as_ref().is_err_and(|error| error.to_string() == WRONG_DEVICE) {
-            wrong.0.insert(name.clone(), identity(&device));
-        }
         on_result(name, &result);
         problems.extend(result.err().map(|error| format!("{name}: {error:#}")));
     }
@@ -97,8 +126,9 @@ pub fn check(
 }
 
 /// Such a device would confirm any power-off.
-pub(super) fn is_wrong_device(name: &str, device: &FenceDevice) -> Result<bool> {
-    Ok(WrongDevices::load()?.contains(name, device))
+pub(super) fn has_wrong_device(name: &str, devices: &[FenceDevice]) -> Result<bool> {
+    let wrong = WrongDevices::load()?;
+    Ok(devices.iter().any(|device| wrong.contains(name, device)))
 }
 
 pub fn problems() -> Vec<String> {
@@ -158,10 +188,27 @@ mod tests {
         let device = |ip: &str, user: &str| FenceDevice {
             agent: "fence_ipmilan".into(),
             options: [("ip".into(), ip.into()), ("username".into(), user.into())].into(),
+            timeout: Duration::ZERO,
         };
         let wrong = WrongDevices([("a".into(), identity(&device("192.0.2.1", "first")))].into());
         assert!(wrong.contains("a", &device("192.0.2.1", "second")));
         assert!(!wrong.contains("a", &device("192.0.2.2", "first")));
         assert!(!wrong.contains("b", &device("192.0.2.1", "first")));
+    }
+
+    #[test]
+    fn one_device_that_is_off_fails_the_check_of_a_running_node() {
+        let directory = tempfile::tempdir().unwrap();
+        let devices = [("1", "on"), ("2", "off"), ("3", "off")].map(|(plug, power)| {
+            let file = directory.path().join(plug);
+            std::fs::write(&file, power).unwrap();
+            let mut device = crate::system::fence_agent::file_device(&file);
+            device.options.insert("plug".into(), plug.into());
+            device
+        });
+        let mut wrong = WrongDevices::default();
+        let error = check_node("a", &devices, || true, &WrongDevices::default(), &mut wrong).unwrap_err();
+        assert_eq!(format!("{error:#}"), format!("devices[1]: {WRONG_DEVICE}"));
+        assert_eq!(devices.map(|device| wrong.contains("a", &device)), [false, true, true]);
     }
 }

@@ -16,7 +16,7 @@ use crate::cluster::api::{ApiClient, status_code};
 use crate::cluster::fencing::fencer::{Fencer, FencingHost, pause_after};
 use crate::cluster::fencing::{self, FencingApi};
 use crate::config::fencing::FencingSettings;
-use crate::system::fence_agent::{FenceDevice, Power};
+use crate::system::fence_agent::{self, FenceDevice, Power};
 use crate::system::{block_on, output};
 
 const KUBELET_PORT: u16 = 10250;
@@ -84,16 +84,16 @@ impl FencingHost for ThisHost {
         is_reachable(node).await
     }
 
-    async fn switch(&self, name: &str, device: &FenceDevice, power: Power) -> Result<()> {
+    async fn switch(&self, name: &str, devices: &[FenceDevice], power: Power) -> Result<()> {
         ensure!(
-            power == Power::On || !fence_devices::is_wrong_device(name, device)?,
+            power == Power::On || !fence_devices::has_wrong_device(name, devices)?,
             "its device belongs to another host"
         );
-        device.switch(power)
+        fence_agent::switch_all(devices, power)
     }
 
-    async fn status(&self, device: &FenceDevice) -> Result<Power> {
-        device.status()
+    async fn status(&self, devices: &[FenceDevice]) -> Result<Power> {
+        fence_agent::status_of_all(devices)
     }
 
     async fn report(&self, name: &str, reason: &str, text: &str) {

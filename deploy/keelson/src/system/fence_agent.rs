@@ -9,8 +9,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use super::host;
 
-/// Agents wait up to 20 seconds for the power to change.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+/// Enough for most BMCs. An agent that sees no change polls 20 times, which can take longer.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_MESSAGE_CHARS: usize = 300;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,15 +19,64 @@ pub enum Power {
     Off,
 }
 
+impl Power {
+    /// One power supply keeps a node running.
+    pub fn of_node(devices: &[Self]) -> Self {
+        if devices.contains(&Self::On) {
+            Self::On
+        } else {
+            Self::Off
+        }
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FenceDevice {
     pub agent: String,
     pub options: BTreeMap<String, String>,
+    /// For each call of the agent.
+    pub timeout: Duration,
+}
+
+/// Switches all of a node's devices, also if some fail.
+pub fn switch_all(devices: &[FenceDevice], power: Power) -> Result<()> {
+    call_all(devices, |device| device.switch(power)).into_iter().collect()
+}
+
+/// A node is off only if every one of its devices says so.
+pub fn status_of_all(devices: &[FenceDevice]) -> Result<Power> {
+    ensure!(!devices.is_empty(), "no fence device");
+    let readings: Vec<Power> = call_all(devices, FenceDevice::status)
+        .into_iter()
+        .collect::<Result<_>>()?;
+    Ok(Power::of_node(&readings))
+}
+
+/// Calls the agents at the same time, so that a node with several devices takes no longer than one timeout.
+fn call_all<T: Send>(devices: &[FenceDevice], call: impl Fn(&FenceDevice) -> Result<T> + Sync) -> Vec<Result<T>> {
+    std::thread::scope(|scope| {
+        let calls = Vec::from_iter(devices.iter().map(|device| scope.spawn(|| call(device))));
+        let results = calls
+            .into_iter()
+            .map(|call| call.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        results
+            .enumerate()
+            .map(|(index, result)| name_device(result, index, devices))
+            .collect()
+    })
+}
+
+/// Says in an error which of several devices it is about.
+pub fn name_device<T>(result: Result<T>, index: usize, devices: &[FenceDevice]) -> Result<T> {
+    if devices.len() == 1 {
+        return result;
+    }
+    result.with_context(|| format!("devices[{index}]"))
 }
 
 /// Agents have many options with credentials, so all but these count as secret.
 pub fn is_secret(option: &str) -> bool {
-    const PUBLIC: [&str; 9] = [
+    const PUBLIC: [&str; 10] = [
         "cipher",
         "ip",
         "ipaddr",
@@ -36,17 +85,18 @@ pub fn is_secret(option: &str) -> bool {
         "plug",
         "port",
         "ssl_insecure",
+        "systems_uri",
         "username",
     ];
     !PUBLIC.contains(&option)
 }
 
 impl FenceDevice {
-    pub fn status(&self) -> Result<Power> {
+    fn status(&self) -> Result<Power> {
         self.parse_status(&self.run("status")?)
     }
 
-    /// Like [`Self::status`], but also fails for an option that the agent does not know.
+    /// Reads the power status, and fails for an option that the agent does not know.
     pub fn check(&self) -> Result<Power> {
         let output = self.run("status")?;
         let warnings = String::from_utf8_lossy(&output.stderr);
@@ -57,7 +107,7 @@ impl FenceDevice {
         self.parse_status(&output)
     }
 
-    pub fn switch(&self, power: Power) -> Result<()> {
+    fn switch(&self, power: Power) -> Result<()> {
         let action = match power {
             Power::On => "on",
             Power::Off => "off",
@@ -86,7 +136,7 @@ impl FenceDevice {
         })?;
         // timeout(1) also kills the agent's children, such as ipmitool.
         let mut child = Command::new("timeout")
-            .args(["--signal=KILL", &TIMEOUT.as_secs().to_string()])
+            .args(["--signal=KILL", &self.timeout.as_secs().to_string()])
             .arg(program)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -107,7 +157,17 @@ impl FenceDevice {
     /// The message is stored in the cluster and shown by `keelson status`, so it must not quote a secret.
     fn failure(&self, action: &str, output: &Output) -> anyhow::Error {
         let Some(code) = output.status.code() else {
-            return anyhow!("{} {action}: no result within {TIMEOUT:?}", self.agent);
+            // fence_redfish ignores a refusal, and waits for the power to change.
+            let cause = if action == "status" {
+                "the device responds"
+            } else {
+                "the account may switch the power"
+            };
+            return anyhow!(
+                "{} {action}: no result within {:?}; check that {cause}, or raise fencing.timeoutSeconds",
+                self.agent,
+                self.timeout
+            );
         };
         let mut text = String::from_utf8_lossy(&output.stderr).into_owned();
         // Shorter values are switches, and would match everywhere.
@@ -126,6 +186,17 @@ impl FenceDevice {
     }
 }
 
+/// A device whose power is the text of `file`. It ignores commands while the file says `stuck`, never ends them while
+/// it says `hangs`, and fails without the file.
+#[cfg(test)]
+pub fn file_device(file: &std::path::Path) -> FenceDevice {
+    FenceDevice {
+        agent: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fence_file.sh").into(),
+        options: [("file".into(), file.display().to_string())].into(),
+        timeout: Duration::from_secs(600),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::ExitStatusExt;
@@ -139,6 +210,7 @@ mod tests {
             options: [("ip", "192.0.2.1"), ("pasword", "hush")]
                 .map(|(name, value)| (name.into(), value.into()))
                 .into(),
+            timeout: DEFAULT_TIMEOUT,
         };
         let status = |code: i32, stdout: &str, stderr: &str| {
             let output = Output {
@@ -154,6 +226,46 @@ mod tests {
         assert_eq!(
             status(2, "", "bad option\n'pasword=hush' for 192.0.2.1\n"),
             Err("fence_test status exited with 2: bad option 'pasword=(secret)' for 192.0.2.1".into())
+        );
+    }
+
+    #[test]
+    fn node_is_off_only_if_all_of_its_devices_are() {
+        for (states, expected) in [
+            (["on", "on"], Some(Power::Off)),
+            (["on", "stuck"], Some(Power::On)),
+            (["stuck", "on"], Some(Power::On)),
+            (["on", "unreachable"], None),
+            (["unreachable", "on"], None),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let files = ["a", "b"].map(|name| directory.path().join(name));
+            for (file, state) in files.iter().zip(states).filter(|(_, state)| *state != "unreachable") {
+                std::fs::write(file, state).unwrap();
+            }
+            let devices = files.map(|file| file_device(&file));
+            assert_eq!(
+                switch_all(&devices, Power::Off).is_ok(),
+                expected.is_some(),
+                "{states:?}"
+            );
+            assert_eq!(status_of_all(&devices).ok(), expected, "{states:?}");
+        }
+        assert!(status_of_all(&[]).is_err());
+    }
+
+    #[test]
+    fn agent_is_killed_after_the_configured_time() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "hangs").unwrap();
+        let device = FenceDevice {
+            timeout: Duration::from_secs(1),
+            ..file_device(file.path())
+        };
+        let error = switch_all(&[device], Power::Off).unwrap_err().to_string();
+        assert!(
+            error.contains("within 1s; check that the account may switch the power"),
+            "{error}"
         );
     }
 }

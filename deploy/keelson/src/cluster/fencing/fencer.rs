@@ -22,8 +22,9 @@ pub trait FencingHost {
     async fn settings(&self) -> Result<FencingSettings>;
     /// Whether the kernel of this Node responds on the network.
     async fn reaches(&self, node: &Value) -> bool;
-    async fn switch(&self, name: &str, device: &FenceDevice, power: Power) -> Result<()>;
-    async fn status(&self, device: &FenceDevice) -> Result<Power>;
+    async fn switch(&self, name: &str, devices: &[FenceDevice], power: Power) -> Result<()>;
+    /// Off only if all devices are.
+    async fn status(&self, devices: &[FenceDevice]) -> Result<Power>;
     /// Logs a step, and records it as an event of the Node if that is possible.
     async fn report(&self, name: &str, reason: &str, text: &str);
 }
@@ -72,7 +73,7 @@ impl Fencer {
                 .seen
                 .get(&name)
                 .map_or(Duration::ZERO, |(_, since)| host.now() - *since);
-            let may_attempt = plan::may_attempt(record, unchanged_for, &self.own);
+            let may_attempt = plan::may_attempt(record, unchanged_for, &self.own, settings.timeout());
             let phase = match state.next_step(api, &name, &settings).await? {
                 // A node that has returned keeps its taint until a controller manager notices.
                 Step::PowerOff if may_attempt && !host.reaches(&state.nodes[&name]).await => Phase::PoweringOff,
@@ -84,7 +85,9 @@ impl Fencer {
                     return Ok(Pass::Busy);
                 }
                 Step::Forget if record.is_none() => continue,
-                Step::Forget if plan::may_forget(&state.observe(&name, &settings), unchanged_for) => {
+                Step::Forget
+                    if plan::may_forget(&state.observe(&name, &settings), unchanged_for, settings.timeout()) =>
+                {
                     state.write(api, &name, None).await?;
                     return Ok(Pass::Busy);
                 }
@@ -120,7 +123,8 @@ impl Fencer {
         phase: Phase,
         settings: &FencingSettings,
     ) -> Result<()> {
-        let device = settings.device(name).context("no fence device")?;
+        let devices = settings.devices(name);
+        ensure!(!devices.is_empty(), "no fence device");
         let previous = state.records.get(name).filter(|record| record.phase == phase);
         let started = FencingRecord {
             phase,
@@ -130,9 +134,9 @@ impl Fencer {
         };
         state.write(host.api(), name, Some(started.clone())).await?;
         let outcome = if phase == Phase::PoweringOff {
-            power_off(host, name, &device, state.observe(name, settings)).await
+            power_off(host, name, &devices, state.observe(name, settings)).await
         } else {
-            host.switch(name, &device, Power::On).await
+            host.switch(name, &devices, Power::On).await
         };
         let mut finished = started.clone();
         match outcome {
@@ -158,7 +162,7 @@ impl Fencer {
     }
 }
 
-async fn power_off(host: &impl FencingHost, name: &str, device: &FenceDevice, observed: Observed<'_>) -> Result<()> {
+async fn power_off(host: &impl FencingHost, name: &str, devices: &[FenceDevice], observed: Observed<'_>) -> Result<()> {
     let api = host.api();
     let latest = Observed {
         node: Some(node_state(&read_node(api, name).await?)),
@@ -167,10 +171,10 @@ async fn power_off(host: &impl FencingHost, name: &str, device: &FenceDevice, ob
     if plan::decide(&latest) != Step::PowerOff {
         return Ok(());
     }
-    host.switch(name, device, Power::Off).await?;
+    host.switch(name, devices, Power::Off).await?;
     // Read before the confirmation: if this process stalls afterwards and the node returns, the write conflicts.
     let node = read_node(api, name).await?;
-    ensure!(host.status(device).await? == Power::Off, "the power is still on");
+    ensure!(host.status(devices).await? == Power::Off, "the power is still on");
     set_fenced(api, name, &node, true)
         .await
         .context("cannot taint the node")?;

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::system::fence_agent;
-
-/// The owner rewrites its record before each attempt, which takes two calls of the agent.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(fence_agent::TIMEOUT.as_secs() * 2 + 10);
-/// An attempt, the election of a controller manager, and its grace period for a silent node.
-const FORGET_DELAY: Duration = Duration::from_secs(TAKEOVER_DELAY.as_secs() + 80);
+/// For the API requests of an attempt.
+const ATTEMPT_MARGIN: Duration = Duration::from_secs(10);
+/// The election of a controller manager, and its grace period for a silent node.
+const DETECTION_TIME: Duration = Duration::from_secs(80);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// BMCs lock an account after some failed logins.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
@@ -143,12 +141,22 @@ fn decide_unfenced(node: NodeState, observed: &Observed<'_>) -> Step {
     obstacle.map_or(Step::PowerOff, |(_, reason)| Step::Wait(reason))
 }
 
+/// The owner rewrites its record before each attempt, which takes two calls of the agents.
+fn attempt_time(agent_timeout: Duration) -> Duration {
+    agent_timeout * 2 + ATTEMPT_MARGIN
+}
+
 /// Whether the control plane node `own` may make an attempt, given how long it has seen the record unchanged.
-pub fn may_attempt(record: Option<&FencingRecord>, unchanged_for: Duration, own: &str) -> bool {
+pub fn may_attempt(
+    record: Option<&FencingRecord>,
+    unchanged_for: Duration,
+    own: &str,
+    agent_timeout: Duration,
+) -> bool {
     let Some(record) = record else { return true };
     let is_own = record.owner == own;
     if record.error.is_none() {
-        return is_own || unchanged_for >= TAKEOVER_DELAY;
+        return is_own || unchanged_for >= attempt_time(agent_timeout);
     }
     let factor = 2_u32.saturating_pow(record.attempts.saturating_sub(1));
     let delay = MIN_RETRY_DELAY.saturating_mul(factor).min(MAX_RETRY_DELAY);
@@ -157,15 +165,16 @@ pub fn may_attempt(record: Option<&FencingRecord>, unchanged_for: Duration, own:
 
 /// Whether a record may be deleted, which lets another node be fenced. A node that returned during an attempt looks
 /// Ready for a while even if the attempt has powered it off.
-pub fn may_forget(observed: &Observed<'_>, unchanged_for: Duration) -> bool {
+pub fn may_forget(observed: &Observed<'_>, unchanged_for: Duration, agent_timeout: Duration) -> bool {
     let looks_ready = observed.node.is_some_and(|node| node.is_ready);
     let may_be_off = observed.record.is_some_and(|record| record.phase == Phase::PoweringOff);
-    !(looks_ready && may_be_off) || unchanged_for >= FORGET_DELAY
+    !(looks_ready && may_be_off) || unchanged_for >= attempt_time(agent_timeout) + DETECTION_TIME
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::system::fence_agent::DEFAULT_TIMEOUT;
 
     fn record(phase: Phase, attempts: u32, error: Option<&str>) -> FencingRecord {
         FencingRecord {
@@ -305,7 +314,7 @@ mod tests {
                 record: Some(&record),
                 ..lost()
             };
-            let allowed = (0..).find(|seconds| may_forget(&observed, Duration::from_secs(*seconds)));
+            let allowed = (0..).find(|seconds| may_forget(&observed, Duration::from_secs(*seconds), DEFAULT_TIMEOUT));
             assert_eq!(allowed, Some(first_allowed), "{observed:?}");
         }
     }
@@ -321,8 +330,17 @@ mod tests {
             (u32::MAX, Some("timeout"), "cp-2", 300),
         ] {
             let record = record(Phase::PoweringOff, attempts, error);
-            let allowed = (0..).find(|seconds| may_attempt(Some(&record), Duration::from_secs(*seconds), own));
+            let allowed =
+                (0..).find(|seconds| may_attempt(Some(&record), Duration::from_secs(*seconds), own, DEFAULT_TIMEOUT));
             assert_eq!(allowed, Some(first_allowed), "{record:?} {own}");
         }
+    }
+
+    #[test]
+    fn slow_attempt_is_not_taken_over_within_the_configured_timeout() {
+        let running = record(Phase::PoweringOff, 1, None);
+        let timeout = Duration::from_secs(100);
+        let allowed = (0..).find(|seconds| may_attempt(Some(&running), Duration::from_secs(*seconds), "cp-2", timeout));
+        assert_eq!(allowed, Some(210));
     }
 }

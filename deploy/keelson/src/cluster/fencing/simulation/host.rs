@@ -68,7 +68,7 @@ impl SimulatedHost {
 
     /// BMCs have their own network, which partitions do not affect.
     async fn call_bmc<T>(&self, target: usize, handler: impl FnOnce(&mut World) -> T) -> Result<T> {
-        let slow = fence_agent::TIMEOUT.as_secs() * SECOND / 2;
+        let slow = fence_agent::DEFAULT_TIMEOUT.as_secs() * SECOND / 2;
         let latency = if self.is_unlucky(0.5) { slow } else { SECOND };
         self.sleep_up_to(latency).await;
         let behavior = self.world.borrow().hosts[target].bmc;
@@ -104,8 +104,8 @@ impl FencingHost for SimulatedHost {
 
     async fn settings(&self) -> Result<FencingSettings> {
         let node = |host: usize| FencedNodeSettings {
-            agent: None,
             options: [("plug".to_owned(), host.to_string())].into(),
+            ..FencedNodeSettings::default()
         };
         Ok(FencingSettings {
             max_nodes: self.call_api(|world| world.max_nodes).await?,
@@ -120,7 +120,7 @@ impl FencingHost for SimulatedHost {
         self.world.borrow().connects(self.index, target)
     }
 
-    async fn switch(&self, name: &str, _: &FenceDevice, power: Power) -> Result<()> {
+    async fn switch(&self, name: &str, _: &[FenceDevice], power: Power) -> Result<()> {
         let target = name.parse()?;
         if power == Power::Off {
             self.check_power_off(target);
@@ -141,8 +141,8 @@ impl FencingHost for SimulatedHost {
         self.call_bmc(target, switch).await
     }
 
-    async fn status(&self, device: &FenceDevice) -> Result<Power> {
-        let target: usize = device.options["plug"].parse()?;
+    async fn status(&self, devices: &[FenceDevice]) -> Result<Power> {
+        let target: usize = devices[0].options["plug"].parse()?;
         let is_off = self.call_bmc(target, |world| world.hosts[target].is_off).await?;
         Ok(if is_off { Power::Off } else { Power::On })
     }
