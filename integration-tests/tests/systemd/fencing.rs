@@ -173,6 +173,8 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
         assert_eq!(copies.join().expect("no panic"), 1);
     });
 
+    power_test_notices_a_bmc_of_another_host(&workstation, &hosts[0]);
+
     eprintln!("--- a host that shuts down in order is not fenced");
     hosts[4].try_run(["systemctl", "poweroff"]);
     poll(Instant::now() + Duration::from_secs(180), "the shutdown", || {
@@ -184,6 +186,21 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
         "worker-2: not fenced, because it was shut down",
     );
     assert_eq!(run(&workstation, &format!("cat {}.wanted", bmc(4))).trim(), "on");
+}
+
+fn power_test_notices_a_bmc_of_another_host(workstation: &Machine, server: &Machine) {
+    eprintln!("--- the BMC reports a power-off, and the node keeps running");
+    let test = "keelson fencing test worker-2 --yes";
+    assert_fails(server, test, "is not drained");
+    run(workstation, "kubectl drain worker-2 --ignore-daemonsets");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            obey(workstation, 4, "off", || ());
+            obey(workstation, 4, "on", || ());
+        });
+        assert_fails(server, test, "it kept running");
+    });
+    run(workstation, "kubectl uncordon worker-2");
 }
 
 fn maintenance_raises_no_alarm(workstation: &Machine, hosts: &[Machine]) {

@@ -1,5 +1,7 @@
 //! `keelson fencing`, and the section of `keelson status` about lost and fenced nodes.
 
+mod power_test;
+
 use anyhow::{Result, ensure};
 
 use super::setup::load_node_list;
@@ -8,7 +10,7 @@ use crate::cluster::fencing::plan::{Step, WaitReason};
 use crate::cluster::fencing::{FencingState, leftovers};
 use crate::cluster::nodes;
 use crate::node::{fence_devices, fencing, services};
-use crate::system::fence_agent::Power;
+use crate::system::fence_agent::{FenceDevice, Power};
 use crate::system::{block_on, output, report};
 
 const MAX_NAMED_LEFTOVERS: usize = 3;
@@ -17,10 +19,18 @@ const MAX_NAMED_LEFTOVERS: usize = 3;
 pub enum FencingCommand {
     /// Read each node's power status through its fence agent. Powers nothing off.
     Check,
+    /// Power a drained node off and on, to prove that its fence devices stop it.
+    Test(power_test::TestArguments),
 }
 
 pub fn run(command: &FencingCommand) -> Result<()> {
-    let FencingCommand::Check = command;
+    match command {
+        FencingCommand::Check => check(),
+        FencingCommand::Test(arguments) => power_test::run(arguments),
+    }
+}
+
+fn check() -> Result<()> {
     let api = load_node_list()?.api()?;
     let settings = block_on(fencing::settings(&api))??;
     ensure!(
@@ -41,6 +51,11 @@ pub fn run(command: &FencingCommand) -> Result<()> {
             " (the cluster has no node with this name)"
         };
         output::line(format_args!("{name:<20} {text}{note}"));
+        if settings.devices(name).iter().any(FenceDevice::may_pick_another_system) {
+            output::line(format_args!(
+                "{name:<20} warning: set systems_uri if its BMC manages several systems, because fence_redfish picks the last"
+            ));
+        }
     })?;
     for node in nodes.iter().filter(|node| !settings.nodes.contains_key(&node.name)) {
         output::line(format_args!(
@@ -49,6 +64,7 @@ pub fn run(command: &FencingCommand) -> Result<()> {
         ));
     }
     ensure!(failures == 0, "{failures} node(s) cannot be fenced from this host");
+    output::line("a status does not prove that a node can be powered off; test that with `keelson fencing test NODE`");
     Ok(())
 }
 

@@ -92,6 +92,12 @@ pub fn is_secret(option: &str) -> bool {
 }
 
 impl FenceDevice {
+    /// Only the BMC knows whether it has more than one.
+    pub fn may_pick_another_system(&self) -> bool {
+        let names_system = self.options.keys().any(|name| name.replace('-', "_") == "systems_uri");
+        self.agent.ends_with("fence_redfish") && !names_system
+    }
+
     fn status(&self) -> Result<Power> {
         self.parse_status(&self.run("status")?)
     }
