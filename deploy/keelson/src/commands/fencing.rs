@@ -95,7 +95,7 @@ async fn describe_nodes(api: &ApiClient) -> Result<Vec<String>> {
     for (name, node) in &state.nodes {
         let text = match state.next_step(api, name, &settings).await? {
             Step::PowerOff if fencing::is_reachable(node).await => {
-                "lost, but not fenced, because its port 10250 responds; if the host is down, look for a firewall that rejects connections to it".to_owned()
+                "lost, but not fenced, because its port 10250 responds; if the host is down, look for a firewall that rejects connections to it, or a Service with its address in externalIPs".to_owned()
             }
             Step::PowerOff => "lost, and being powered off".to_owned(),
             Step::PowerOn => "fenced, and being powered on".to_owned(),
