@@ -6,7 +6,7 @@ use daemon::Shutdown;
 use egress::tls::{ClientIdentity, TrustRoots, config};
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
-use proto::cluster::{GetRequest, WatchRequest};
+use proto::cluster::{GetRequest, ListRequest, WatchRequest};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -173,6 +173,26 @@ async fn removed_node_is_refused_until_it_joins_again() {
     };
     let refusal = grpc.get(get.clone()).await.unwrap_err();
     assert_eq!(refusal.code(), tonic::Code::PermissionDenied, "{refusal}");
+    // It must learn that its pods are deleted.
+    for (name, fields, is_allowed) in [
+        ("pods", "spec.nodeName=n", true),
+        ("pods", "spec.nodeName=other", false),
+        ("pods", "", false),
+        ("services", "", false),
+    ] {
+        let list = ListRequest {
+            resource: Some(resource(name)),
+            field_selector: fields.into(),
+            ..ListRequest::default()
+        };
+        let watch = WatchRequest {
+            resource: Some(resource(name)),
+            field_selector: fields.into(),
+            ..WatchRequest::default()
+        };
+        assert_eq!(grpc.list(list).await.is_ok(), is_allowed, "{name} {fields}");
+        assert_eq!(grpc.watch(watch).await.is_ok(), is_allowed, "{name} {fields}");
+    }
     assert_eq!(Exchange::open(&server, logins[1], MAPS, "").await.code, 403);
     assert_all_end(streams).await;
     let end = async { while let Ok(Some(_)) = events.message().await {} };

@@ -98,6 +98,13 @@ fn user<T>(request: &Request<T>) -> Arc<UserInfo> {
         .unwrap_or_else(|| Arc::new(UserInfo::anonymous()))
 }
 
+fn refuse_removed_kubelet<T>(request: &Request<T>, resource: Option<&Resource>, fields: &str) -> Result<(), Status> {
+    match request.extensions().get::<crate::revocation::RemovedKubelet>() {
+        Some(kubelet) => kubelet.check(resource, fields).map_err(|error| status(&error)),
+        None => Ok(()),
+    }
+}
+
 /// The authorization attributes of a call.
 fn attributes(
     verb: &str,
@@ -446,11 +453,15 @@ impl Cluster for ClusterService {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<Self::ListStream>, Status> {
+        let list = request.get_ref();
+        refuse_removed_kubelet(&request, list.resource.as_ref(), &list.field_selector)?;
         let user = user(&request);
         answer(self.do_list(user, request.into_inner()).await)
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let watch = request.get_ref();
+        refuse_removed_kubelet(&request, watch.resource.as_ref(), &watch.field_selector)?;
         let (user, r) = (user(&request), request.into_inner());
         let start = async {
             let access = self

@@ -11,12 +11,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use access::authz::node::node_of;
 use api::Error;
 use daemon::hop_headers;
 use futures_util::FutureExt;
 use http_body::Body as _;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use parking_lot::Mutex;
+use proto::cluster::Resource;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::expiring::ExpiringStream;
@@ -32,6 +34,27 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Verifying a certificate costs far more than a lookup in the store.
 const CHECKS_PER_VERIFICATION: u64 = 15;
 const REVOKED: &str = "the credentials of this request were revoked";
+
+/// These calls name their resource in the message, so their handlers must ask [`RemovedKubelet::check`].
+const POD_FEEDS: [&str; 2] = ["/keelson.cluster.v1.Cluster/List", "/keelson.cluster.v1.Cluster/Watch"];
+
+/// Marks a call of a removed node's kubelet. It may still follow its own pods, which are being deleted. Otherwise, a
+/// lost host that returns would keep running them beside their replacements.
+#[derive(Clone)]
+pub(crate) struct RemovedKubelet {
+    node: String,
+    refusal: Error,
+}
+
+impl RemovedKubelet {
+    pub(crate) fn check(&self, resource: Option<&Resource>, field_selector: &str) -> Result<(), Error> {
+        let is_pods = resource.is_some_and(|resource| resource.group.is_empty() && resource.resource == "pods");
+        if is_pods && field_selector.strip_prefix("spec.nodeName=") == Some(&self.node) {
+            return Ok(());
+        }
+        Err(self.refusal.clone())
+    }
+}
 
 /// The credentials that have open streams.
 #[derive(Default)]
@@ -58,7 +81,12 @@ impl Revocation {
 /// 403 for a removed node, and 401 if the credential is revoked before the response begins.
 pub(crate) async fn enforce(state: &Arc<ServerState>, mut request: Request, next: Next) -> Result<Response, Error> {
     let user = user(&request);
-    credential::check_node(state, &user).await?;
+    if let Err(refusal) = credential::check_node(state, &user).await {
+        let node = node_of(&user).filter(|_| refusal.code == 403 && POD_FEEDS.contains(&request.uri().path()));
+        let node = node.ok_or_else(|| refusal.clone())?.to_owned();
+        request.extensions_mut().insert(RemovedKubelet { node, refusal });
+        return next.run(request).await;
+    }
     let Some(credential) = is_stream(&request).then(|| Credential::of(&user, &request)).flatten() else {
         return next.run(request).await;
     };

@@ -12,7 +12,7 @@ use crate::system::output;
 const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
 const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
 /// The name prefix of the policy and the binding that block a removed node. While the binding exists, kube-apiserver
-/// refuses all of the node's requests; up to 0.3.0, it only applies the policy. kube-controller-manager deletes both when
+/// refuses the node's requests; up to 0.3.0, it only applies the policy. kube-controller-manager deletes both when
 /// the node joins again.
 const BLOCK_POLICY_PREFIX: &str = "keelson-removed-";
 
@@ -37,11 +37,7 @@ pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration
         api.delete(&path).await
     };
     if forced || !workloads::has_condition(&node, "Ready") {
-        let existed = delete().await?;
-        output::line(format_args!(
-            "any pods on {name} keep running until you reset it or power it off"
-        ));
-        return Ok(existed);
+        return delete().await;
     }
     api.patch(&path, &json!({ "spec": { "unschedulable": true } })).await?;
     let cordoned = |error: anyhow::Error, remedy: &str| anyhow!("{error:#}; {name} remains cordoned; {remedy}");
