@@ -435,7 +435,7 @@ async fn report_diagnosis(nodes: &NodeList, machine: &NodeDescription) -> usize 
     }
     report_store_usage(&diagnosis);
     let certain = found.iter().filter(|problem| !INCONCLUSIVE.contains(&problem.reason));
-    certain.count() + diagnosis.omitted
+    certain.count() + diagnosis.omitted + diagnosis.failed_checks()
 }
 
 /// Whether no other section shows the problem.

@@ -49,7 +49,7 @@ pub async fn report_status(api: &ApiClient) -> usize {
     let volumes = &diagnosis.volumes;
     report::set("volumes", volumes);
     report::set("volumeProblems", &diagnosis.problems);
-    if volumes.is_empty() {
+    if volumes.is_empty() && diagnosis.failed_checks() == 0 {
         return 0;
     }
     let mut shown: Vec<&VolumeSummary> = volumes.iter().collect();
@@ -64,9 +64,8 @@ pub async fn report_status(api: &ApiClient) -> usize {
     lines.extend(problem_lines(&diagnosis, MAX_STATUS_PROBLEMS));
     output::line(format_args!("\nvolumes\n{}", problems::printable(&lines).trim_end()));
     let problems = diagnosis.problems.iter();
-    problems
-        .filter(|problem| !NOT_COUNTED.contains(&problem.reason))
-        .count()
+    let counted = problems.filter(|problem| !NOT_COUNTED.contains(&problem.reason));
+    counted.count() + diagnosis.failed_checks()
 }
 
 async fn read(api: &ApiClient, namespace: &str) -> Result<Report> {
