@@ -88,7 +88,7 @@ pub struct ClusterConfig {
 }
 
 /// Goes up with each release that adds keys. Release 0.2.0 has 0.
-pub const SCHEMA_LEVEL: u32 = 1;
+pub const SCHEMA_LEVEL: u32 = 2;
 
 impl ClusterConfig {
     /// The lowest [`SCHEMA_LEVEL`] at which a node can read this configuration.
@@ -101,6 +101,11 @@ impl ClusterConfig {
             "podsPerCore",
             "tlsCurvePreferences",
         ];
+        if let Some(fencing) = &self.fencing
+            && (fencing.timeout_seconds.is_some() || fencing.nodes.values().any(|node| !node.devices.is_empty()))
+        {
+            return 2;
+        }
         let groups = self.node_groups.iter().map(|group| &group.kubelet);
         let sections = groups
             .chain(self.hosts.iter().map(|host| &host.kubelet))

@@ -497,6 +497,14 @@ fn secrets_stay_out_of_diffs_and_public_files() {
 #[test]
 fn keys_that_older_nodes_reject_raise_the_schema_level() {
     assert_eq!(config("acme: {}").schema_level(), 0);
+    for (fencing, level) in [
+        ("nodes: {a: {options: {ip: a}}}", 1),
+        ("timeoutSeconds: 60, nodes: {a: {options: {ip: a}}}", 2),
+        ("nodes: {a: {devices: [{options: {ip: a}}]}}", 2),
+    ] {
+        let body = format!("fastFailover: true\nfencing: {{{fencing}}}");
+        assert_eq!(config(&body).schema_level(), level, "{body}");
+    }
     for body in [
         "acme: {profile: shortlived}",
         "network: {mtu: 1400}",

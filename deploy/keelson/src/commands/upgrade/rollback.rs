@@ -15,7 +15,7 @@ use crate::node;
 use crate::release::component::{COMPONENTS, UpgradeComponent};
 use crate::release::contents::{ReleaseBinary, unpack_directory};
 use crate::release::package::PackageFormat;
-use crate::system::host;
+use crate::system::{block_on, host};
 
 const ROLLBACK_DIR: &str = "/var/lib/keelson/upgrade";
 /// Marks an upgrade as complete. Without it, the next upgrade keeps the binaries that this one saved.
@@ -113,6 +113,9 @@ impl RollbackStore {
             return Ok(());
         }
         config.backup = sealed.backup.is_set().then(BackupSettings::default);
+        // Workers cannot read it, and an API that is down must not prevent a rollback.
+        let fencing = block_on(async { sealed.fencing.load(&node::administrator_client()?).await })?;
+        config.fencing = fencing.unwrap_or_default();
         let text = file::to_yaml(&config)?
             + if sealed.manifests.is_set() {
                 "manifests: {}\n"
