@@ -271,7 +271,7 @@ impl VolumeMover {
         let removal = on_own_thread(move || {
             ensure!(
                 !volumes.is_used(site.volume()),
-                "a pod still has the source mounted: delete it"
+                "a pod still has the source mounted: delete that pod"
             );
             Ok(site.remove_source()?)
         });
