@@ -225,13 +225,17 @@ fn check_can_unlock(destination: &Destination) -> Result<()> {
 
 /// Refuses settings with which no volume could be backed up.
 pub fn check_access(config: &ClusterConfig) -> Result<()> {
+    ensure!(
+        config.volume_backups().is_none() || host::find_program("restic").is_some(),
+        "backup.volumes: restic is not installed; install the package restic on every node"
+    );
+    check_keys(config)
+}
+
+fn check_keys(config: &ClusterConfig) -> Result<()> {
     let Some(settings) = config.volume_backup_settings() else {
         return Ok(());
     };
-    ensure!(
-        host::find_program("restic").is_some(),
-        "backup.volumes: restic is not installed; install the package restic on every node"
-    );
     if let Destination::S3(s3) = &settings.destination {
         block_on(s3_client(s3)?.subdirectories(&s3.prefix))?.with_context(|| {
             format!(
@@ -286,7 +290,6 @@ mod tests {
 
     #[test]
     fn both_keys_must_be_able_to_delete_locks() {
-        testing::require_programs(&["restic"]);
         let endpoint = start_bucket();
         for (own, of_nodes, expected) in [
             ("unlocks", None, None),
@@ -304,7 +307,7 @@ mod tests {
                 backup: serde_json::from_value(backup).unwrap(),
                 ..ClusterConfig::default()
             };
-            let error = check_access(&config).err().map(|error| error.to_string());
+            let error = check_keys(&config).err().map(|error| error.to_string());
             assert_eq!(
                 error,
                 expected.map(|key| format!("backup.volumes: {key}")),
