@@ -18,12 +18,14 @@ use api::Object as _;
 use api::core::v1::{Node, Pod, Service};
 use client::{Cache, Client, Event, Informer, ListParams};
 use daemon::{Shutdown, tasks};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
 /// A reachable API server should have responded by then.
 const CHECKPOINT_FALLBACK_DELAY: Duration = Duration::from_secs(5);
+const UNREGISTERED_LIST_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct ApiPodSource {
     pub client: Client,
@@ -71,7 +73,13 @@ impl ApiPodSource {
                 daemon::notify::ready(&self.shutdown);
                 self.is_ready = true;
             }
-            if self.shutdown.run_until(synced).await.is_none() {
+            let registration = async {
+                tokio::select! {
+                    _ = synced => (),
+                    never = self.stop_deleted_pods(&mut earlier) => match never {},
+                }
+            };
+            if self.shutdown.run_until(registration).await.is_none() {
                 return;
             }
         }
@@ -122,11 +130,30 @@ impl ApiPodSource {
         );
     }
 
+    fn own_pods(&self) -> ListParams {
+        ListParams::default().fields(&format!("spec.nodeName={}", self.node))
+    }
+
+    /// A node that was removed from the cluster never registers, and would run its old pods beside their replacements.
+    async fn stop_deleted_pods(&self, resumed: &mut Vec<Arc<Pod>>) -> Infallible {
+        while !resumed.is_empty() {
+            // The registration already reports an unreachable API server.
+            if let Ok(list) = self.client.api::<Pod>().list(&self.own_pods()).await {
+                let is_deleted = |pod: &mut Arc<Pod>| list.items.iter().all(|listed| listed.uid() != pod.uid());
+                for pod in resumed.extract_if(.., is_deleted) {
+                    self.checkpoint.remove::<Pod>(&pod.key());
+                    self.pods.handle_deletion(&pod);
+                }
+            }
+            tokio::time::sleep(UNREGISTERED_LIST_INTERVAL).await;
+        }
+        std::future::pending().await
+    }
+
     fn start_pod_informer(&self) -> Cache<Pod> {
         let (pods, mirrors, checkpoint) = (self.pods.clone(), self.mirrors.clone(), self.checkpoint.clone());
-        let params = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
         let statuses = self.statuses.clone();
-        Informer::<Pod>::new(&self.client, &params)
+        Informer::<Pod>::new(&self.client, &self.own_pods())
             .transform(crate::pods::admit::size::truncate)
             .on_event(move |event| match track(&statuses, event) {
                 Event::Deleted(pod) if is_mirror(pod) => mirrors.observe_deletion(pod),

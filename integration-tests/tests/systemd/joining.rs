@@ -272,3 +272,20 @@ fn three_node_cluster_tolerates_the_loss_of_one() {
     });
     assert!(writes(&one, "b"));
 }
+
+#[test]
+fn removed_node_stops_its_pods_when_it_returns() {
+    let (_programs, one, two) = two_connected_hosts("returns", [ADDRESS, SECOND]);
+    let output = keelson(&one, &format!("init --name one --address {ADDRESS}")).expect("a cluster");
+    let [join, _] = join_commands(&output);
+    keelson(&two, &format!("{join} --name two")).expect("it joins");
+    crate::cluster_config::start_pod(&one, "database", "two", "keelson.dev/pause:1", "");
+    let running = || two.sh("ctr --namespace k8s.io tasks list").matches("RUNNING").count();
+    assert_eq!(running(), 2);
+
+    two.sh("systemctl stop kubelet");
+    keelson(&one, "node remove two --force").expect("removed");
+    kubectl(&one, "delete pod database --force --ignore-not-found");
+    two.sh("systemctl start --no-block kubelet");
+    wait("the pod to stop", || running() == 0);
+}
