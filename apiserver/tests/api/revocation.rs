@@ -260,7 +260,9 @@ async fn streams_end_when_their_ca_is_no_longer_trusted() {
     let (server, admin) = TestApiServer::start().await;
     let directory = server.dir.path();
     let kept = std::fs::read_to_string(directory.join("ca.crt")).unwrap();
-    TestPki::new(directory, "old").issue("stolen", "system:masters");
+    let old_pki = TestPki::new(directory, "old");
+    old_pki.issue("stolen", "system:masters");
+    old_pki.issue("system:node:n", "system:nodes");
     let old = std::fs::read_to_string(directory.join("old.crt")).unwrap();
     let trust = |bundle: &str| {
         std::fs::write(directory.join("next.crt"), bundle).unwrap();
@@ -272,9 +274,22 @@ async fn streams_end_when_their_ca_is_no_longer_trusted() {
     let watch = format!("{MAPS}?watch=true");
     let mut unaffected = Exchange::open(&server, Login::Certificate(&admin), &watch, "").await;
     let stream = Exchange::open(&server, Login::Certificate(&stolen), &watch, "").await;
+    let name = "keelson-removed-n";
+    let block = json!({"metadata": {"name": name}, "spec": {"policyName": name, "validationActions": ["Deny"]}});
+    create(&admin, BLOCKS, block).await;
+    let own_pods = WatchRequest {
+        resource: Some(resource("pods")),
+        field_selector: "spec.nodeName=n".into(),
+        ..WatchRequest::default()
+    };
+    let mut removed = server.client("system:node:n").grpc();
+    let mut events = removed.watch(own_pods).await.unwrap().into_inner();
 
     trust(&kept);
     assert_all_end(vec![stream]).await;
+    let end = async { while let Ok(Some(_)) = events.message().await {} };
+    let ended = tokio::time::timeout(TIMEOUT, end).await;
+    ended.expect("the removed node's watch ends");
     create(&admin, MAPS, map("later")).await;
     unaffected.line_with("later").await;
     server.stop().await;

@@ -50,6 +50,10 @@ impl Credential {
         is_revocable.then_some(credential)
     }
 
+    pub(super) fn without_node(self) -> Self {
+        Self { node: None, ..self }
+    }
+
     pub(super) async fn check_store(&self, state: &ServerState) -> Result<(), Error> {
         if let Some(node) = &self.node {
             refuse_if_removed(state, node).await?;

@@ -15,6 +15,7 @@ use access::authz::node::node_of;
 use api::Error;
 use daemon::hop_headers;
 use futures_util::FutureExt;
+use http::header::CONTENT_LENGTH;
 use http_body::Body as _;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use parking_lot::Mutex;
@@ -23,7 +24,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::expiring::ExpiringStream;
 use crate::http::ServerState;
-use crate::http::body::{Body, BodyError, Request, Response};
+use crate::http::body::{BodyError, Request, Response};
 use crate::http::layer::Next;
 use crate::http::router::{info, is_grpc, user};
 use credential::Credential;
@@ -81,13 +82,15 @@ impl Revocation {
 /// 403 for a removed node, and 401 if the credential is revoked before the response begins.
 pub(crate) async fn enforce(state: &Arc<ServerState>, mut request: Request, next: Next) -> Result<Response, Error> {
     let user = user(&request);
+    let mut credential = is_stream(&request).then(|| Credential::of(&user, &request)).flatten();
     if let Err(refusal) = credential::check_node(state, &user).await {
         let node = node_of(&user).filter(|_| refusal.code == 403 && POD_FEEDS.contains(&request.uri().path()));
         let node = node.ok_or_else(|| refusal.clone())?.to_owned();
         request.extensions_mut().insert(RemovedKubelet { node, refusal });
-        return next.run(request).await;
+        // Its watch still ends when the CA is rotated.
+        credential = credential.map(Credential::without_node);
     }
-    let Some(credential) = is_stream(&request).then(|| Credential::of(&user, &request)).flatten() else {
+    let Some(credential) = credential else {
         return next.run(request).await;
     };
     let revocation = subscribe(state, credential);
@@ -97,7 +100,7 @@ pub(crate) async fn enforce(state: &Arc<ServerState>, mut request: Request, next
         response = next.run(request) => response?,
         () = revocation.clone().wait().boxed() => return Err(Error::unauthorized(REVOKED)),
     };
-    Ok(response.map(|body| until_revoked(body, revocation)))
+    Ok(until_revoked(response, revocation))
 }
 
 fn is_stream(request: &Request) -> bool {
@@ -109,13 +112,19 @@ fn is_stream(request: &Request) -> bool {
 }
 
 /// Ends with an error, so that a log or a download that was cut off does not look complete.
-fn until_revoked(body: Body, revocation: Revocation) -> Body {
-    if body.is_end_stream() || body.size_hint().exact().is_some() {
-        return body;
+fn until_revoked(mut response: Response, revocation: Revocation) -> Response {
+    if response.body().is_end_stream() {
+        return response;
     }
-    let last = Err(BodyError::from(REVOKED));
-    let frames = ExpiringStream::until(BodyStream::new(body), revocation.wait(), Some(last));
-    StreamBody::new(frames).boxed_unsync()
+    // A proxied backend can announce any length, and take any time for it.
+    if let Some(length) = response.body().size_hint().exact() {
+        response.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
+    }
+    response.map(|body| {
+        let last = Err(BodyError::from(REVOKED));
+        let frames = ExpiringStream::until(BodyStream::new(body), revocation.wait(), Some(last));
+        StreamBody::new(frames).boxed_unsync()
+    })
 }
 
 fn subscribe(state: &Arc<ServerState>, credential: Credential) -> Revocation {
