@@ -111,6 +111,9 @@ fn main() -> ExitCode {
         Command::Completion { .. } => Ok(()),
         Command::Join(_) => node::rehearsal::ensure_inactive(),
         Command::Reset(_) => node::rehearsal::enter_or_disconnect(),
+        Command::Backup(_) | Command::Config(_) | Command::Volume(_) => {
+            node::rehearsal::ensure_finished().and_then(|()| node::rehearsal::enter())
+        }
         _ => node::rehearsal::enter(),
     };
     let dispatch = || match cli.command {

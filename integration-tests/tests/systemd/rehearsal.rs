@@ -19,6 +19,12 @@ items:
   kind: Service
   metadata: {name: app}
   spec: {type: LoadBalancer, selector: {app: app}, ports: [{port: 80}]}
+- apiVersion: storage.k8s.io/v1
+  kind: StorageClass
+  metadata: {name: own-path}
+  provisioner: keelson.dev/node-folder
+  volumeBindingMode: WaitForFirstConsumer
+  parameters: {path: /srv/data}
 - apiVersion: apps/v1
   kind: StatefulSet
   metadata: {name: app}
@@ -33,7 +39,7 @@ items:
         - {name: app, image: 'postgres:15', command: [sh, -c, 'sleep 1d'], volumeMounts: [{name: data, mountPath: /data}]}
     volumeClaimTemplates:
     - metadata: {name: data}
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+      spec: {storageClassName: own-path, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ";
 /// Only the live cluster has this object, which is created after the backup.
 const POLL_LIVE_CLUSTER: &str = "systemd-run --unit=client -E PATH bash -c 'while sleep 1; do
@@ -100,7 +106,7 @@ fn rehearsal_reads_a_volume_and_leaves_the_live_cluster_alone() {
 
     eprintln!("--- a real restore refuses, and a live node does not rehearse");
     let restore = rehearse.replace("--rehearse", "--address 10.0.0.3");
-    assert_fails(&spare, &restore, "one is still serving the cluster");
+    assert_fails(&spare, &restore, "power off one");
     run(&spare, "ip route add unreachable 10.0.0.1");
     assert_fails(
         &spare,
@@ -117,9 +123,15 @@ fn rehearsal_reads_a_volume_and_leaves_the_live_cluster_alone() {
 
     eprintln!("--- a failed rehearsal is repeated");
     run(&workstation, COUNT_FRAMES);
+    run(&spare, "mkdir -p /srv/data/pvc-earlier");
+    assert_fails(&spare, rehearse, "/srv/data has volumes");
+    run(&spare, "rmdir /srv/data/pvc-earlier");
     assert_fails(&spare, &format!("{rehearse} --volumes typo"), "--volumes typo");
     assert_fails(&spare, "keelson status", "rehearsal: unfinished");
     run(&spare, "systemctl start kubelet; ! systemctl is-active kubelet");
+    for command in ["keelson backup", "keelson volume verify default/data-app-0"] {
+        assert_fails(&spare, command, "the rehearsal is unfinished");
+    }
     run(&spare, rehearse);
     run(&spare, list_pods);
     assert_eq!(
@@ -146,6 +158,12 @@ fn rehearsal_reads_a_volume_and_leaves_the_live_cluster_alone() {
     );
     wait_for(&spare, "keelson status", "rehearsal: this host has a copy");
     assert_fails(&spare, &restore, "end the rehearsal");
+    for command in [
+        "keelson backup --folder /srv/live",
+        "keelson config get | sed 's|/var/backups/keelson-rehearsal|/srv/live|' | keelson config apply -f -",
+    ] {
+        assert_fails(&spare, command, "may be the live cluster's");
+    }
 
     eprintln!("--- it stays cut off after a power cut");
     assert_no_frames(&workstation);
@@ -157,7 +175,7 @@ fn rehearsal_reads_a_volume_and_leaves_the_live_cluster_alone() {
 
     run(&spare, end);
     run(&spare, "systemctl is-active containerd");
-    let traces = "find /etc /run/netns /var/backups /var/lib -name '*rehearsal*' -o -name 'pvc-*' -o -name ca.key";
+    let traces = "find /etc /run/netns /srv /var/backups /var/lib -name '*rehearsal*' -o -name 'pvc-*' -o -name ca.key";
     assert_eq!(run(&spare, traces), "");
 
     assert_eq!(run(&workstation, BUCKET_STATE), bucket);

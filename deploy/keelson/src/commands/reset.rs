@@ -14,7 +14,7 @@ use super::member::MembershipClient;
 use crate::local::CgroupHierarchies;
 use crate::node::host_state::{HostState, STORE_DIR};
 use crate::node::install::{CONFIG_DIR, UNITS};
-use crate::node::{CLUSTER_DIR, agent, containerd, files, rehearsal};
+use crate::node::{CLUSTER_DIR, agent, containerd, files, rehearsal, rehearsal_volumes};
 use crate::pki;
 use crate::system::containerd_config::PAUSE_IMAGE;
 use crate::system::{block_on, host, output, runtime};
@@ -108,6 +108,12 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
             "this ends the rehearsal, and deletes the copy of the cluster with everything in {}",
             REHEARSAL_DIRS.join(", ")
         ));
+        for volume in rehearsal_volumes::list()?
+            .iter()
+            .filter(|path| !path.starts_with(VOLUMES_DIR))
+        {
+            output::line(format_args!("  and {}", volume.display()));
+        }
     } else {
         crate::node::node_volumes::print_local(name, Path::new(VOLUMES_DIR));
     }
@@ -191,6 +197,10 @@ fn end_rehearsal() -> Result<()> {
             wipe(directory, Path::new(""))?;
         }
     }
+    for volume in rehearsal_volumes::list()? {
+        wipe(&volume, Path::new(""))?;
+    }
+    files::write_file(rehearsal_volumes::RECORD_FILE, None, true)?;
     rehearsal::end()
 }
 

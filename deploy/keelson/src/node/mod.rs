@@ -26,6 +26,7 @@ pub mod node_volumes;
 pub mod overlap;
 pub mod preflight;
 pub mod rehearsal;
+pub mod rehearsal_volumes;
 pub mod renewal;
 pub mod services;
 pub mod token_join;

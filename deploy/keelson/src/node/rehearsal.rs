@@ -25,6 +25,7 @@ pub const ENTER_COMMAND: &str = "ip netns exec keelson-rehearsal";
 const READY_FILE: &str = "/var/lib/keelson/rehearsal-ready";
 /// The copy's backup location, with its downloads of the volume backups.
 pub const BACKUP_DIR: &str = "/var/backups/keelson-rehearsal";
+const UNFINISHED: &str = "unfinished; run `keelson restore --rehearse` again, or end it with `keelson reset`";
 /// These wait for [`READY_FILE`], because a backup location that is mounted on the host needs no network.
 const WAITING_UNITS: [&str; 3] = ["kubelet", "keelson-backup", "keelson-config"];
 const OTHER_UNITS: [&str; 5] = [
@@ -61,6 +62,22 @@ pub fn ensure_inactive() -> Result<()> {
     ensure!(
         !is_active(),
         "this host rehearses a restore, and is cut off from the network; end the rehearsal with `keelson reset` first"
+    );
+    Ok(())
+}
+
+/// For the commands that use the backup location, which is the live cluster's until then.
+pub fn ensure_finished() -> Result<()> {
+    ensure!(!is_unfinished(), "the rehearsal is {UNFINISHED}");
+    Ok(())
+}
+
+/// A directory needs no network, so the namespace does not protect it.
+pub fn check_backup_folder(folder: &Path) -> Result<()> {
+    ensure!(
+        !is_active() || folder == Path::new(BACKUP_DIR),
+        "{} may be the live cluster's; a rehearsal writes backups only to {BACKUP_DIR}",
+        folder.display()
     );
     Ok(())
 }
@@ -162,7 +179,7 @@ pub fn report_status() -> usize {
         return 0;
     }
     let message = if is_unfinished() {
-        "unfinished; run `keelson restore --rehearse` again, or end it with `keelson reset`"
+        UNFINISHED
     } else {
         "this host has a copy of a cluster, cut off from the network; `keelson reset` deletes it"
     };

@@ -11,8 +11,7 @@ use super::configured;
 use super::passphrase::Passphrase;
 use super::s3::{self, S3Arguments};
 use super::schedule::{self, EnableArguments};
-use super::take::{BackupJob, TakeArguments, list_local, take_backup};
-use crate::config::backup::DEFAULT_BACKUP_DIR;
+use super::take::{BackupJob, TakeArguments, default_folder, list_local, take_backup};
 use crate::node::rehearsal;
 use crate::system::output;
 
@@ -127,7 +126,7 @@ fn choose_job(arguments: TakeArguments) -> Result<Option<BackupJob>> {
 
 fn list(arguments: &S3Arguments) -> Result<()> {
     let mut remote = arguments.open()?;
-    let mut folder = schedule::setting("--folder").unwrap_or_else(|| DEFAULT_BACKUP_DIR.to_owned());
+    let mut folder = schedule::setting("--folder").unwrap_or_else(|| default_folder().to_owned());
     if remote.is_none() && configured::is_set() {
         match configured::job() {
             Ok(Some(job)) => {

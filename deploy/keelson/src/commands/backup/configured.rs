@@ -15,7 +15,7 @@ use crate::cluster::{nodes, volume_backups};
 use crate::commands::volume;
 use crate::config::ClusterConfig;
 use crate::config::backup::{BackupSettings, S3Settings};
-use crate::node::services;
+use crate::node::{rehearsal, services};
 use crate::system::{block_on, output};
 
 fn job_for(settings: BackupSettings, config: &ClusterConfig) -> BackupJob {
@@ -84,6 +84,7 @@ pub fn check_destination(config: &ClusterConfig) -> Result<()> {
         return Ok(());
     };
     let BackupJob { folder, remote, .. } = job_for(settings, config);
+    rehearsal::check_backup_folder(&folder)?;
     let closest = folder
         .ancestors()
         .find(|directory| directory.exists())

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use volume_backup::Destination;
 
@@ -18,7 +18,9 @@ use crate::cluster::{config_objects, nodes, volume_backups};
 use crate::commands::{reset, setup};
 use crate::config::ClusterConfig;
 use crate::node::bundle::{JoinBundle, NodeDescription};
-use crate::node::{ADMIN_KUBECONFIG, CLUSTER_DIR, NodeList, agent, bootstrap, files, preflight, rehearsal, units};
+use crate::node::{
+    ADMIN_KUBECONFIG, CLUSTER_DIR, NodeList, agent, bootstrap, files, preflight, rehearsal, rehearsal_volumes, units,
+};
 use crate::system::{block_on, host, output};
 
 #[derive(clap::Args)]
@@ -42,6 +44,12 @@ pub(super) fn check_spare_host(has_cluster: bool) -> Result<()> {
         !has_cluster && crate::node::this_node().is_none(),
         "this host has a cluster's keys or data; {REMEDY}"
     );
+    super::files::collect(Path::new("/"), |file| {
+        bail!(
+            "/{} exists, and the end of the rehearsal would delete it; move it elsewhere, or {REMEDY}",
+            file.path.display()
+        )
+    })?;
     let mut volumes = Path::new(reset::VOLUMES_DIR).read_dir().into_iter().flatten().flatten();
     ensure!(
         volumes.all(|entry| entry.file_name() == "lost+found"),
@@ -78,6 +86,7 @@ pub(super) fn start(
     let api = node_list.api()?;
     let (stored, original) = block_on(read_config(&api))??;
     let copy = config_of_copy(&original, &bundle.machine);
+    block_on(rehearsal_volumes::claim_directories(&api, name))??;
     download_volumes(&original, &copy, arguments, s3_config)?;
     if let Some(revision) = block_on(replace_config(&api, stored, &original, &copy))?? {
         files::install(&bundle.machine, &revision)?;

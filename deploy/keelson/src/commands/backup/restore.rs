@@ -190,10 +190,15 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
         let virtual_address = virtual_address.and_then(|text| str::from_utf8(text).ok()?.trim().parse().ok());
         let is_same_node = files == RestoreMode::Complete && address == first.address;
         let is_serving = files == RestoreMode::Complete && is_api_server_running();
-        let mut servers = others.clone();
         if !is_same_node && !host::addresses()?.contains(&first.address) {
-            servers.push((first.name.clone(), api_server_address(first.address)));
+            let name = &first.name;
+            let remedy = format!(
+                "run this command on {name} with --replace; or power off {name}, because this host would take its place and run its pods"
+            );
+            let server = [(name.clone(), api_server_address(first.address))];
+            ensure_stopped(&server, &remedy, &kept, &files)?;
         }
+        let mut servers = others.clone();
         // This host's own API server may be the one behind it.
         if let Some(address) = virtual_address.filter(|_| !is_serving) {
             servers.push((
@@ -201,7 +206,11 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
                 api_server_address(address),
             ));
         }
-        ensure_stopped(&servers, &kept, &files)?;
+        let remedy = format!(
+            "first run `{SET_ASIDE_COMMAND}` on every other control plane node, and power off any other host that is {}",
+            first.name
+        );
+        ensure_stopped(&servers, &remedy, &kept, &files)?;
         check_address(address, is_same_node)?;
         address
     };
@@ -229,7 +238,8 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
     stopped.into_iter().for_each(PausedUnit::keep_stopped);
     let aside = format!("replaced-{}", retention::timestamp(now));
     let mut moved = host_state::move_store_aside(&store, &aside)?;
-    if files == RestoreMode::Replace {
+    // A rehearsal has found them empty.
+    if files == RestoreMode::Replace && !is_rehearsal {
         for directory in [CONFIG_DIR, CLUSTER_DIR] {
             let directory = root.join(directory);
             let target = directory.with_extension(&aside);
@@ -320,7 +330,12 @@ fn check_address(address: IpAddr, is_proven: bool) -> Result<()> {
 }
 
 /// Fails if another API server still serves the cluster, which would cause a split brain.
-fn ensure_stopped(others: &[(String, String)], kept: &BTreeMap<PathBuf, BackupFile>, mode: &RestoreMode) -> Result<()> {
+fn ensure_stopped(
+    others: &[(String, String)],
+    remedy: &str,
+    kept: &BTreeMap<PathBuf, BackupFile>,
+    mode: &RestoreMode,
+) -> Result<()> {
     let read = |name: &str| {
         let path = Path::new(CONFIG_DIR).join("pki").join(name);
         // This host's files are newer than the backup's, unless they are those of another cluster.
@@ -345,7 +360,7 @@ fn ensure_stopped(others: &[(String, String)], kept: &BTreeMap<PathBuf, BackupFi
             bail!(
                 "{other} is still serving the cluster, so nothing was changed
 to test the backup, leave the cluster alone, and run this command with --rehearse on a spare host
-only to take the cluster down and roll it back, run `{SET_ASIDE_COMMAND}` on every other control plane node first"
+only to take the cluster down and roll it back, {remedy}"
             );
         }
     }

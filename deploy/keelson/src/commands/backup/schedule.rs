@@ -11,7 +11,6 @@ use super::record::{self, BackupRecord};
 use super::s3::S3Arguments;
 use super::{configured, take};
 use crate::config::arguments;
-use crate::config::backup::DEFAULT_BACKUP_DIR;
 use crate::node::services::{BACKUP_TIMER, BACKUP_TIMER_MARK};
 use crate::system::{block_on, host, output};
 use crate::{node, pki};
@@ -283,7 +282,7 @@ fn has_failed() -> bool {
 fn destination() -> String {
     setting("--s3")
         .or_else(|| setting("--folder"))
-        .unwrap_or_else(|| DEFAULT_BACKUP_DIR.to_owned())
+        .unwrap_or_else(|| take::default_folder().to_owned())
 }
 
 fn read_settings() -> Result<Option<String>> {

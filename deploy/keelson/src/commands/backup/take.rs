@@ -21,6 +21,7 @@ use crate::cluster::api::{self, ApiClient};
 use crate::cluster::nodes;
 use crate::config::backup::DEFAULT_BACKUP_DIR;
 use crate::node::host_state::HostState;
+use crate::node::rehearsal;
 use crate::node::{ADMIN_KUBECONFIG, NodeList};
 use crate::system::retry::retry_for;
 use crate::system::{block_on, output};
@@ -68,11 +69,19 @@ pub(super) struct BackupJob {
     pub remote: Result<Option<S3Folder>>,
 }
 
+pub(super) fn default_folder() -> &'static str {
+    if rehearsal::is_active() {
+        rehearsal::BACKUP_DIR
+    } else {
+        DEFAULT_BACKUP_DIR
+    }
+}
+
 impl TakeArguments {
     pub(super) fn into_job(self) -> Result<BackupJob> {
         Ok(BackupJob {
             output: self.output,
-            folder: self.folder.unwrap_or_else(|| DEFAULT_BACKUP_DIR.into()),
+            folder: self.folder.unwrap_or_else(|| default_folder().into()),
             keep: self.keep,
             passphrase: self.passphrase_file.as_deref().map(Passphrase::read).transpose()?,
             kubeconfig: self.kubeconfig,
@@ -93,6 +102,7 @@ pub(super) fn take_backup(job: BackupJob) -> Result<String> {
     let folder = if let Some(file) = &output_file {
         file.parent().context("--output must name a file")?
     } else {
+        rehearsal::check_backup_folder(&job.folder)?;
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&job.folder);
         created.with_context(|| format!("cannot create {}", job.folder.display()))?;
         &job.folder

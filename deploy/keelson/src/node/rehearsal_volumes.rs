@@ -1,0 +1,87 @@
+//! Keeps track of where a rehearsal restores volumes. A later real restore on the same host would take what is left
+//! there for the current data.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::files;
+use crate::cluster::api::ApiClient;
+
+/// One directory per line.
+pub const RECORD_FILE: &str = "/var/lib/keelson/rehearsal-volumes";
+
+fn recorded() -> Result<BTreeSet<PathBuf>> {
+    let text = files::read_file(RECORD_FILE)?.unwrap_or_default();
+    Ok(text.lines().map(PathBuf::from).collect())
+}
+
+/// The directory may hold other things too.
+fn volumes_in(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = directory.read_dir().into_iter().flatten().flatten();
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with("pvc-"))
+        .map(|entry| entry.path())
+}
+
+fn directories(classes: &[Value], volumes: &[Value], node: &Value) -> BTreeSet<PathBuf> {
+    let classes = classes
+        .iter()
+        .filter(|class| class["provisioner"] == local_volumes::PROVISIONER);
+    let named = classes
+        .map(|class| &class["parameters"]["path"])
+        .chain([&node["metadata"]["annotations"][local_volumes::VOLUMES_DIRECTORY]]);
+    let in_use = volumes
+        .iter()
+        .filter_map(|volume| Path::new(volume["spec"]["local"]["path"].as_str()?).parent());
+    let all = named.filter_map(Value::as_str).map(Path::new).chain(in_use);
+    all.filter(|path| path.is_absolute() && !path.to_string_lossy().contains('\n'))
+        .map(Path::to_owned)
+        .collect()
+}
+
+/// Records the directories that the copy's node `name` can use. Fails if one has volumes from before the rehearsal.
+pub async fn claim_directories(api: &ApiClient, name: &str) -> Result<()> {
+    let classes = api.list("/apis/storage.k8s.io/v1/storageclasses", "").await?;
+    let volumes = api.list("/api/v1/persistentvolumes", local_volumes::NODE_LABEL).await?;
+    let node = api.get_optional(&format!("/api/v1/nodes/{name}")).await?;
+    let mut claimed = recorded()?;
+    for directory in directories(&classes, &volumes, &node) {
+        ensure!(
+            claimed.contains(&directory) || volumes_in(&directory).next().is_none(),
+            "{} has volumes, which the copy could overwrite; unmount or rename it",
+            directory.display()
+        );
+        claimed.insert(directory);
+    }
+    let lines = String::from_iter(claimed.iter().map(|directory| format!("{}\n", directory.display())));
+    files::write_file(RECORD_FILE, Some(&lines), true)
+}
+
+/// The volumes that the rehearsal has created.
+pub fn list() -> Result<Vec<PathBuf>> {
+    Ok(recorded()?.iter().flat_map(|directory| volumes_in(directory)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn directories_come_from_classes_volumes_and_the_node() {
+        let class = |provisioner: &str, path: &str| json!({"provisioner": provisioner, "parameters": {"path": path}});
+        let classes = [
+            class(local_volumes::PROVISIONER, "/srv/class"),
+            class(local_volumes::PROVISIONER, "/srv/forged\n/etc"),
+            class("example.com/other", "/srv/other"),
+        ];
+        let volumes = [json!({"spec": {"local": {"path": "/srv/earlier/pvc-1"}}})];
+        let node = json!({"metadata": {"annotations": {local_volumes::VOLUMES_DIRECTORY: "/srv/node"}}});
+        let expected = ["/srv/class", "/srv/earlier", "/srv/node"].map(PathBuf::from);
+        assert_eq!(directories(&classes, &volumes, &node), expected.into());
+    }
+}
