@@ -284,6 +284,7 @@ fn removed_node_stops_its_pods_when_it_returns() {
     assert_eq!(running(), 2);
 
     two.sh("systemctl stop kubelet");
+    keelson(&one, "node remove tow --force").expect_err("a mistyped name");
     keelson(&one, "node remove two --force").expect("removed");
     kubectl(&one, "delete pod database --force --ignore-not-found");
     two.sh("systemctl start --no-block kubelet");

@@ -16,8 +16,8 @@ const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissio
 /// the node joins again.
 const BLOCK_POLICY_PREFIX: &str = "keelson-removed-";
 
-/// Removes the node `name`. A ready node is drained first, unless `forced`. Returns false if there is no such Node, unless
-/// `forced`: the host of a Node that was deleted with kubectl still has valid credentials.
+/// Removes the node `name`. A ready node is drained first, unless `forced`. Returns whether it existed. `forced` blocks
+/// the name even if not: the host of a Node that was deleted with kubectl still has valid credentials.
 pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration) -> Result<bool> {
     let path = format!("/api/v1/nodes/{name}");
     let node = match api.get(&path).await {
@@ -25,10 +25,10 @@ pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration
             if forced {
                 block_registration(api, name).await?;
                 output::line(format_args!(
-                    "there is no Node named {name}; the API now refuses any host with that name until it joins again"
+                    "there is no Node named {name}, so check the name; the API now refuses any host with it until that joins again"
                 ));
             }
-            return Ok(forced);
+            return Ok(false);
         }
         node => node?,
     };
