@@ -96,12 +96,12 @@ fn check_identity(host: &Host, found: &HostFacts) -> Result<()> {
     );
     if let Some(address) = found.address.filter(|address| *address != host.address) {
         let command = if found.is_control_plane {
-            "`keelson init` or `keelson join`, whichever set it up,"
+            "`keelson init` if it created the cluster, or else the command from `keelson token create --control-plane`,"
         } else {
-            "`keelson join`"
+            "the command from `keelson token create`"
         };
         bail!(
-            "{listed} is already a node with the address {address}; if that has changed, run {command} on it again with --address {}, which keeps its data; otherwise correct the file",
+            "{listed} is already a node with the address {address}; if that has changed, run {command} on it with --name {listed} --address {}, which keeps its data; otherwise correct the file",
             host.address
         );
     }
