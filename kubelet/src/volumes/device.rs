@@ -28,7 +28,7 @@ pub(super) fn mount(
     let fs_type = match signature(device)? {
         Some(found) if wanted.is_some_and(|wanted| wanted != found) => {
             return Err(VolumeError::Mount(format!(
-                "{} contains {found}, not {}: correct fsType, or erase the device with wipefs",
+                "{} contains {found}, not {}: correct the path or fsType; only if its data is no longer needed, erase the device with wipefs",
                 device.display(),
                 wanted.unwrap_or_default()
             )));
@@ -80,7 +80,7 @@ fn signature(device: &Path) -> Result<Option<String>, VolumeError> {
     check("blkid", &output)?;
     parse_signature(&String::from_utf8_lossy(&output.stdout)).map_err(|found| {
         VolumeError::Mount(format!(
-            "{} contains {found}: use one of its partitions, or erase it with wipefs",
+            "{} contains {found}: use one of its partitions; only if their data is no longer needed, erase it with wipefs",
             device.display()
         ))
     })

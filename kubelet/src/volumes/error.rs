@@ -55,7 +55,7 @@ pub enum VolumeError {
     Moving(String),
     /// A volume of the built-in provisioner whose data is missing.
     #[error(
-        "the data of PersistentVolume {volume} is missing: {} does not exist on this node. Mount its disk, or restore it from a backup with `keelson volume restore`. To start with an empty volume instead, run `{command} {}` on the node, or delete the PersistentVolumeClaim",
+        "the data of PersistentVolume {volume} is missing: {} does not exist on this node. Mount its disk, or restore it from a backup with `keelson volume restore`. To give up that data and start with an empty volume, run `{command} {}` on the node, or delete the PersistentVolumeClaim",
         .path.display(), .path.display()
     )]
     Lost {

@@ -93,7 +93,7 @@ impl NfsDirectory {
     fn explain_mount_error(&self, volume: &str, error: VolumeError) -> VolumeError {
         match error {
             VolumeError::Mount(output) if output.contains("No such file or directory") => VolumeError::Mount(format!(
-                "the data of PersistentVolume {volume} is missing: {path} does not exist on NFS server {}. Restore it from a backup. To start with an empty volume instead, run `mkdir -m {:04o} {path}` on the server, or delete the PersistentVolumeClaim",
+                "the data of PersistentVolume {volume} is missing: {path} does not exist on NFS server {}. Check that its disk is mounted there, or restore it from a backup. To give up that data and start with an empty volume, run `mkdir -m {:04o} {path}` on the server, or delete the PersistentVolumeClaim",
                 self.parent.server,
                 self.mode,
                 path = self.path().display(),

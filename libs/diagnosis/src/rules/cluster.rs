@@ -140,7 +140,7 @@ pub(super) fn stuck_terminating(reference: ObjectRef, object: &Value) -> Problem
         )
     }) {
         problem
-            .remedy("It is still in use. Delete the pods or the claim that use it.")
+            .remedy("It is deleted once no pod or claim uses it. To keep its data, first set the PersistentVolume's reclaim policy to Retain.")
             .fix(FixAction::Open)
     } else if !finalizers.is_empty() {
         problem

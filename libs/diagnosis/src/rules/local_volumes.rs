@@ -121,7 +121,7 @@ impl LocalVolume<'_> {
         let summary = format!("has its data on {}, which is not in the cluster", self.node());
         self.warning("VolumeNodeMissing", summary)
             .detail("It has no claim.")
-            .remedy("Join that host again under the same name, or delete the PersistentVolume.")
+            .remedy("Join that host again under the same name. If the data is no longer needed, delete the PersistentVolume.")
     }
 
     fn restoring(&self, restore: &PendingRestore) -> Problem {

@@ -34,7 +34,7 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
         findings.add(
             Problem::warning(ObjectRef::of(volume), "VolumeFailed", "could not be reclaimed")
                 .detail(volume["status"]["message"].text())
-                .remedy("Remove its data by hand, then delete it.")
+                .remedy("If its data is no longer needed, remove that by hand, then delete the PersistentVolume.")
                 .fix(FixAction::Open),
         );
     }
@@ -105,7 +105,7 @@ pub(super) fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem
             volume.name()
         ))
         .remedy(remedy.as_deref().unwrap_or(
-            "Join that host again under the same name. To start with an empty volume, delete the claim and its pod.",
+            "Join that host again under the same name. To give up its data and start with an empty volume, delete the claim and its pod.",
         ))
         .fix(FixAction::Open),
     )
