@@ -53,7 +53,7 @@ impl PodFreshness {
         self.0.lock().get(pod.uid()).copied().unwrap_or_default()
     }
 
-    /// A new pod waits for the API server, because it may keep what it starts with for good.
+    /// A new pod waits for the API server, because it may never read its files again.
     pub(crate) fn record_new_pod(&self, pod: &Pod, now: Instant) {
         let freshness = Freshness {
             not_before: Some(now),

@@ -161,9 +161,7 @@ fn describe_unscheduled_pod(pod: &Value, error: &anyhow::Error) -> String {
     let message = pod.condition("PodScheduled")["message"].as_str();
     format!(
         "The pod is not scheduled: {}\nNot checked: each node's reason ({error:#})",
-        message
-            .unwrap_or("no scheduler has seen it yet")
-            .replace(char::is_control, " ")
+        output::single_line(message.unwrap_or("no scheduler has seen it yet"))
     )
 }
 

@@ -145,7 +145,7 @@ fn join(namespace: &str) -> Result<()> {
     setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("cannot join {namespace}"))
 }
 
-/// The only way out of the namespace. `download` must do nothing but read backups.
+/// Nothing else leaves the namespace. `download` must do nothing but read backups.
 pub fn on_host_network<T: Send>(download: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     if !is_active() {
         return download();

@@ -35,6 +35,5 @@ pub(super) fn progress(progress: Progress) -> String {
 
 /// Text that a node wrote.
 pub(super) fn untrusted(text: &str) -> String {
-    let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
-    printable.take(1000).collect()
+    output::single_line(text).chars().take(1000).collect()
 }

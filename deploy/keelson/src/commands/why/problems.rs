@@ -11,6 +11,7 @@ use jiff::Timestamp;
 
 use super::kinds::ApiKind;
 use crate::cluster::api::{ApiClient, ApiStatusError, percent_encode};
+use crate::system::output;
 
 const LOG_LINES: usize = 5;
 /// The client passes on only the text of this error.
@@ -137,10 +138,7 @@ fn log_path(log: &LogRef) -> String {
 
 /// Tenants and nodes write these texts, and must not control the administrator's terminal.
 pub fn printable(lines: &[String]) -> String {
-    lines
-        .iter()
-        .map(|line| line.replace(char::is_control, " ") + "\n")
-        .collect()
+    lines.iter().map(|line| output::single_line(line) + "\n").collect()
 }
 
 fn component_line(component: &Component) -> String {
