@@ -1,9 +1,9 @@
 //! PersistentVolumeClaims, and their templates in pods and StatefulSets.
 
 use api::At;
+use api::enums::values;
 use api::names;
 use serde_json::{Value, json};
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor, IMMUTABLE, default, ensure, semantically_equal, set, text};
 use types::rules::{InitialStatus, SimpleStrategy};
 use types::strategy::{remove, restore};

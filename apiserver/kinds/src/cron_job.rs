@@ -1,10 +1,10 @@
 //! CronJobs.
 
 use api::At;
+use api::enums::values;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 use times::Schedule;
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor, default, default_zero, ensure, text};
 use types::rules::SimpleStrategy;
 use types::table::{self, TableColumn};

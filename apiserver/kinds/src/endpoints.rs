@@ -1,8 +1,8 @@
 //! Endpoints and EndpointSlices.
 
+use api::enums::values;
 use api::names;
 use serde_json::{Value, json};
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor, default_zero, each, list, number, text};
 use types::rules::SimpleStrategy;
 use types::table::{self, TableColumn};

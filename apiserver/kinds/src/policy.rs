@@ -1,8 +1,8 @@
 //! PodDisruptionBudgets, PriorityClasses, RuntimeClasses, Leases, PodTemplates.
 
 use api::At;
+use api::enums::values;
 use serde_json::{Value, json};
-use types::enums::values;
 use types::field::{FieldCursor, default, int_or_percent, number, percent, text};
 use types::rules::SimpleStrategy;
 use types::table::{self, TableColumn};

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use api::At;
+use api::enums::values;
 use api::features::Feature;
 use api::names;
 use serde_json::{Value, json};
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor, IMMUTABLE, default, default_zero, ensure, list, semantically_equal, text};
 use types::meta;
 use types::rules::SimpleStrategy;

@@ -1,10 +1,10 @@
 //! PersistentVolumes. PVCs and CSI objects are in separate files.
 
 use api::At;
+use api::enums::values;
 use api::names;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor, IMMUTABLE, default, default_zero, ensure, semantically_equal, set, text};
 use types::meta;
 use types::rules::{InitialStatus, SimpleStrategy};

@@ -1,8 +1,8 @@
 //! Validation of the volume sources shared by pods and PersistentVolumes.
 
+use api::enums::values;
 use api::names;
 use serde_json::Value;
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor};
 
 use super::pod::volumes::{has_backsteps, validate_descending_path};

@@ -4,7 +4,6 @@
 pub mod access;
 pub mod body;
 pub mod deadline;
-pub mod enums;
 mod error_list;
 pub mod errors;
 pub mod field;

@@ -5,6 +5,7 @@
 //! network, the disk or a clock.
 
 pub mod codec;
+pub mod enums;
 mod error;
 mod field_error;
 pub mod fields;

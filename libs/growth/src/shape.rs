@@ -84,7 +84,7 @@ impl<'a> Shape<'a> {
 fn message_properties<'a>(message: &'static Message) -> Vec<Property<'a>> {
     let mut properties = Vec::new();
     for field in message.json_fields() {
-        let mut shape = match types::enums::values(message.short_name(), field.json).first() {
+        let mut shape = match api::enums::values(message.short_name(), field.json).first() {
             Some(first) => Shape::Fixed(json!(first)),
             None if field.json == "operator" => Shape::Fixed(json!("Exists")),
             None => Shape::of_type(field.ty),

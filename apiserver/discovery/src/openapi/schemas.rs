@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use api::enums;
 use api::schema::{self, AbsentEncoding, Field, FieldType, ListType, Message};
 use serde_json::{Map, Value, json};
-use types::enums;
 
 use super::text::Descriptions;
 

@@ -2,7 +2,7 @@
 //! `admissionregistration/validation`.
 
 use api::FieldError;
-use types::enums::values;
+use api::enums::values;
 use types::field::{ErrorList, FieldCursor};
 
 use super::expressions::{

@@ -4,8 +4,8 @@
 use std::collections::HashSet;
 
 use api::At;
+use api::enums::values;
 use serde_json::{Value, json};
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor, default, each, list};
 use types::rules::SimpleStrategy;
 use types::table::{self, TableColumn};

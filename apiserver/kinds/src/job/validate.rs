@@ -2,10 +2,10 @@
 
 use std::collections::HashSet;
 
+use api::enums;
 use api::features::Feature;
 use api::{FieldError, names};
 use serde_json::{Value, json};
-use types::enums;
 use types::field::{ErrorList, FieldCursor, list, semantically_equal, text};
 use types::strategy::restore;
 

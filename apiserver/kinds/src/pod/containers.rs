@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use api::enums::values;
 use api::features::Feature;
 use api::{FieldError, names};
 use serde_json::Value;
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor};
 
 use super::{env, handlers, mounts, resources, security};

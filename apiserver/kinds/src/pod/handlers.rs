@@ -1,7 +1,7 @@
 //! Validation of probes and lifecycle hooks.
 
+use api::enums::values;
 use api::names;
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor, port_number, port_number_or_name};
 
 const PROBE: &[&str] = &["exec", "httpGet", "tcpSocket", "grpc"];

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::enums::values;
 use api::names;
 use serde_json::Value;
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor, list, text};
 
 use crate::common::label_selector;

@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
+use api::enums::values;
 use serde_json::Value;
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor};
 
 use super::containers::each;

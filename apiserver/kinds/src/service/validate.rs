@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
+use api::enums::values;
 use api::{FieldError, names};
 use serde_json::{Value, json};
-use types::enums::values;
 use types::field::{ErrorList, FieldCursor, list, port_number, port_number_or_name, semantically_equal, text};
 
 use super::{is_headless, needs_health_port};

@@ -31,7 +31,7 @@ const ACTING_CODE: &[&str] = &[
     "scheduler/src",
 ];
 /// Files in those directories that only list fields.
-const NOT_ACTING: &[&str] = &["apiserver/types/src/enums.rs", "kubelet/src/pods/fields.rs"];
+const NOT_ACTING: &[&str] = &["libs/api/src/enums.rs", "kubelet/src/pods/fields.rs"];
 /// Fields whose whole effect is in the strategy of their kind.
 const HANDLED_BY_STRATEGY: &[&str] = &["JobSpec.manualSelector", "Secret.stringData"];
 

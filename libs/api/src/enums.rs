@@ -1,7 +1,7 @@
 //! Allowed values of enum fields, for OpenAPI documents and `kubectl explain`. Source: the types marked `+enum` in
 //! `k8s.io/api`.
 
-pub(crate) const HOST_PATH_TYPES: &[&str] = &[
+const HOST_PATH_TYPES: &[&str] = &[
     "",
     "BlockDevice",
     "CharDevice",
