@@ -102,7 +102,7 @@ impl Dimension {
     pub fn obstacle(&self, kind: &Kind, seed: &Value) -> Option<Errors> {
         let mut object = seed.clone();
         self.add_absent_fields(&mut object);
-        if let Err(errors) = kind.create(object) {
+        if let Err(errors) = kind.create(&object) {
             return Some(errors);
         }
         let is_scalar = matches!(self.change, Change::Text | Change::Integer);
@@ -137,7 +137,7 @@ impl Dimension {
         let errors_of = |dimension: &Self, size| {
             let mut object = seed.clone();
             dimension.grow(&mut object, size);
-            kind.create(object).err().unwrap_or_default()
+            kind.create(&object).err().unwrap_or_default()
         };
         let Change::List { item, .. } = &self.change else {
             // Strings that are limited to the length of a name are too short to matter.

@@ -1,32 +1,28 @@
-//! The API server's defaults, validation and size limits for one kind.
+//! One kind as the API server treats it. The program `growth-validator` applies its defaults and validation.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
-use api::codec;
-use api::resources::{self, ResourceInfo};
-use extensions::custom::CustomStrategy;
-use extensions::definition::CompiledCrd;
-use serde_json::Value;
-use store::MemoryStore;
-use types::access::UserInfo;
-use types::strategy::{Strategy, WriteContext};
-use types::{meta, workload_size};
+use api::schema::Message;
+use api::{codec, resources};
+use serde_json::{Value, json};
 
 use crate::shape::Shape;
 
 const BUILT_IN_CRDS: &str = include_str!("../../../apiserver/src/gateway_api/definitions.yaml");
-const MAX_STORED_BYTES: usize = 3 << 19;
 
 pub(crate) struct Kind {
-    info: ResourceInfo,
-    rules: Rules,
-    store: MemoryStore,
+    schema: Schema,
+    is_namespaced: bool,
+    limits: ObjectSize,
+    validator: RefCell<Validator>,
 }
 
-enum Rules {
-    BuiltIn(&'static dyn Strategy),
-    Custom { strategy: CustomStrategy, schema: Value },
+enum Schema {
+    BuiltIn(&'static Message),
+    Custom(Value),
 }
 
 /// An object as the API server would store it.
@@ -42,14 +38,12 @@ pub(crate) struct ObjectSize {
 }
 
 impl ObjectSize {
-    /// How many items fit within the size limits, if `items` of them have grown `seed` to this size.
-    pub fn fitting_items(self, seed: Self, items: usize) -> usize {
-        let fitting =
-            |limit: usize, before: usize, after: usize| (limit - before) * items / after.saturating_sub(before).max(1);
-        let stored = fitting(MAX_STORED_BYTES, seed.bytes, self.bytes);
-        let decoded = fitting(workload_size::MAX_BYTES, seed.workload_bytes, self.workload_bytes);
-        // The margin is for length prefixes and numbers, which get longer.
-        stored.min(decoded) * 97 / 100
+    fn read(size: &Value) -> Self {
+        let number = |key: &str| size[key].as_u64().expect("a size") as usize;
+        Self {
+            bytes: number("bytes"),
+            workload_bytes: number("workloadBytes"),
+        }
     }
 }
 
@@ -60,93 +54,108 @@ impl Kind {
     pub fn of(seed: &Value, definition: Option<Value>) -> Self {
         let name = seed["kind"].as_str().expect("the seed has a kind");
         let (group, version) = api::split_api_version(seed["apiVersion"].as_str().expect("the seed has an apiVersion"));
-        let (info, rules) = built_in(group, version, name)
-            .or_else(|| custom(version, &definition.or_else(|| built_in_definition(name))?))
-            .unwrap_or_else(|| panic!("{name} is not a built-in kind in {group}/{version}"));
+        let definition = definition.or_else(|| built_in_definition(name));
+        let mut validator = Validator::start();
+        let mut kind =
+            validator.ask(&json!({"apiVersion": seed["apiVersion"], "kind": name, "definition": definition}));
         Self {
-            info,
-            rules,
-            store: MemoryStore::new(codec::set_resource_version),
+            schema: match kind["schema"].take() {
+                Value::Null => Schema::BuiltIn(resources::find_kind(group, version, name).expect("a kind").message),
+                schema => Schema::Custom(schema),
+            },
+            is_namespaced: kind["namespaced"] == true,
+            limits: ObjectSize::read(&kind["limits"]),
+            validator: RefCell::new(validator),
         }
     }
 
     pub fn shape(&self) -> Shape<'_> {
-        match &self.rules {
-            Rules::BuiltIn(_) => Shape::Message(self.info.message),
-            Rules::Custom { schema, .. } => Shape::Properties(schema),
+        match &self.schema {
+            Schema::BuiltIn(message) => Shape::Message(message),
+            Schema::Custom(schema) => Shape::Properties(schema),
         }
     }
 
     /// Adds the metadata that every stored object has.
     pub fn complete_metadata(&self, seed: &mut Value) {
-        let metadata = meta::metadata_mut(seed);
-        metadata.entry("name").or_insert("seed".into());
-        metadata.entry("uid").or_insert("seed-uid".into());
-        metadata.entry("generation").or_insert(1.into());
-        metadata
-            .entry("creationTimestamp")
-            .or_insert("2025-01-01T00:00:00Z".into());
-        if self.info.namespaced {
-            metadata.entry("namespace").or_insert("default".into());
+        let namespace = self.is_namespaced.then(|| ("namespace", json!("default")));
+        let defaults = [
+            ("name", json!("seed")),
+            ("uid", json!("seed-uid")),
+            ("generation", json!(1)),
+            ("creationTimestamp", json!("2025-01-01T00:00:00Z")),
+        ];
+        for (key, default) in defaults.into_iter().chain(namespace) {
+            if seed["metadata"].get(key).is_none() {
+                seed["metadata"][key] = default;
+            }
         }
     }
 
-    pub fn create(&self, mut object: Value) -> Result<Stored, Errors> {
-        let strategy: &dyn Strategy = match &self.rules {
-            Rules::BuiltIn(strategy) => *strategy,
-            Rules::Custom { strategy, .. } => strategy,
-        };
-        let context = WriteContext {
-            store: &self.store,
-            resource: &self.info,
-            requested: &self.info,
-            user: &UserInfo::apiserver(),
-            subresource: "",
-            dry_run: true,
-            warned: Default::default(),
-        };
-        let status = object.get("status").cloned();
-        strategy.default(&mut object);
-        strategy.prepare_create(&context, &mut object);
-        let workload_bytes = workload_size::of(&self.info, &object);
-        let bytes = self.stored_bytes(&object).map_err(|error| Errors::from([error]))?;
-        if bytes > MAX_STORED_BYTES || workload_bytes > workload_size::MAX_BYTES {
-            return Err(Errors::from(["the object is too large".to_owned()]));
-        }
-        let mut errors = meta::validate(&object, self.info.namespaced, strategy);
-        errors.extend(strategy.validate(&context, &object));
-        if !errors.is_empty() {
-            let describe = |error: &api::FieldError| format!("{}: {} {}", error.field, error.kind.text(), error.detail);
-            return Err(errors.iter().map(describe).collect());
-        }
-        if let Some(status) = status {
-            object["status"] = status;
+    pub fn create(&self, object: &Value) -> Result<Stored, Errors> {
+        let mut answer = self.validator.borrow_mut().ask(object);
+        if let Some(errors) = answer.get_mut("errors") {
+            return Err(serde_json::from_value(errors.take()).expect("a list of errors"));
         }
         Ok(Stored {
-            object,
-            size: ObjectSize { bytes, workload_bytes },
+            object: answer["object"].take(),
+            size: ObjectSize::read(&answer["size"]),
         })
     }
 
-    fn stored_bytes(&self, object: &Value) -> Result<usize, String> {
-        match &self.rules {
-            Rules::BuiltIn(_) => codec::value_to_proto(self.info.message, object)
-                .map(|message| message.len())
-                .map_err(|error| error.to_string()),
-            Rules::Custom { strategy, .. } => strategy
-                .encode(object)
-                .map(|message| message.len())
-                .map_err(|error| error.to_string()),
-        }
+    /// How many items fit within the size limits, if `items` of them have grown an object from `seed` to `grown`.
+    pub fn fitting_items(&self, seed: ObjectSize, grown: ObjectSize, items: usize) -> usize {
+        let fitting =
+            |limit: usize, before: usize, after: usize| (limit - before) * items / after.saturating_sub(before).max(1);
+        let stored = fitting(self.limits.bytes, seed.bytes, grown.bytes);
+        let decoded = fitting(self.limits.workload_bytes, seed.workload_bytes, grown.workload_bytes);
+        // The margin is for length prefixes and numbers, which get longer.
+        stored.min(decoded) * 97 / 100
     }
 }
 
-fn built_in(group: &str, version: &str, kind: &str) -> Option<(ResourceInfo, Rules)> {
-    let info = resources::find_kind(group, version, kind)?;
-    let (_, _, strategy) = kinds::STRATEGIES
-        .iter()
-        .find(|(group, resource, _)| *group == info.group && *resource == info.resource)?;
-    Some((info.clone(), Rules::BuiltIn(*strategy)))
+struct Validator {
+    process: Child,
+    answers: BufReader<ChildStdout>,
+}
+
+impl Validator {
+    fn start() -> Self {
+        let test = std::env::current_exe().expect("the path of this test");
+        let program = test.with_file_name("../growth-validator");
+        let started = Command::new(&program)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn();
+        let mut process = started.unwrap_or_else(|error| {
+            panic!(
+                "cannot start {}: {error}; run `cargo build -p growth-validator --bins --tests`",
+                program.display()
+            )
+        });
+        let answers = BufReader::new(process.stdout.take().expect("a pipe"));
+        Self { process, answers }
+    }
+
+    fn ask(&mut self, request: &Value) -> Value {
+        let requests = self.process.stdin.as_mut().expect("a pipe");
+        let mut line = String::new();
+        let answered = requests
+            .write_all(format!("{request}\n").as_bytes())
+            .and_then(|()| self.answers.read_line(&mut line));
+        assert!(
+            answered.is_ok_and(|bytes| bytes > 0),
+            "growth-validator ended; its error is above"
+        );
+        line.parse().expect("growth-validator answers with JSON")
+    }
+}
+
+impl Drop for Validator {
+    fn drop(&mut self) {
+        // `wait` closes its input, at which it ends.
+        let _ = self.process.wait();
+    }
 }
 
 /// The CustomResourceDefinition of a Gateway API kind.
@@ -158,13 +167,4 @@ pub fn built_in_definition(kind: &str) -> Option<Value> {
     let mut crd = codec::parse_yaml(manifest.as_bytes()).ok()?;
     crd["status"]["acceptedNames"] = crd["spec"]["names"].clone();
     Some(crd)
-}
-
-fn custom(version: &str, crd: &Value) -> Option<(ResourceInfo, Rules)> {
-    let crd = Arc::new(CompiledCrd::read(crd)?);
-    let index = crd.versions.iter().position(|served| served.name == version)?;
-    let info = crd.info(&crd.versions[index])?;
-    let schema = crd.versions[index].document();
-    let strategy = CustomStrategy::new(crd, index);
-    Some((info, Rules::Custom { strategy, schema }))
 }

@@ -29,7 +29,7 @@ pub(crate) fn failures(mut growth: Growth, run: &mut dyn FnMut(Value) -> Cost) -
     let kind = Kind::of(&growth.seed, growth.definition.take());
     kind.complete_metadata(&mut growth.seed);
     let seed = kind
-        .create(growth.seed.clone())
+        .create(&growth.seed)
         .unwrap_or_else(|errors| panic!("the seed is invalid: {errors:#?}"));
     // The first run also pays for lazy initialization.
     run(seed.object.clone());
@@ -130,7 +130,10 @@ impl Runner<'_> {
             }
 
             if !only_integers {
-                max_size = stored.size.fitting_items(self.seed_size, size).min(MAX_ITEMS);
+                max_size = self
+                    .kind
+                    .fitting_items(self.seed_size, stored.size, size)
+                    .min(MAX_ITEMS);
             }
             let is_suspect = previous_cost.is_none_or(|previous: Cost| {
                 let added_peak = cost.peak_bytes.saturating_sub(previous.peak_bytes);
@@ -201,7 +204,7 @@ impl Runner<'_> {
                 dimension.grow(&mut object, *size);
             }
         }
-        let stored = self.kind.create(object).ok();
+        let stored = self.kind.create(&object).ok();
         if let ([dimension], [size]) = (case, sizes) {
             if stored.is_some() {
                 dimension.accepted.update(|current| current.max(*size));
