@@ -8,6 +8,8 @@ CONTROL_PLANES ?= 1
 # How `make up` builds; PROFILE=release for a cluster as fast as an installed one.
 PROFILE ?= quick
 KEELSON := $(TARGET)/$(PROFILE)/keelson
+# The suites with local clusters need more speed than `quick` has.
+SUITE_PROFILE := $(if $(filter quick,$(PROFILE)),suite,$(PROFILE))
 COMMIT = $(shell git rev-parse HEAD 2>/dev/null)
 RUNNER := PYTHONPATH=.ci python3 -B -m runner
 # The conformance and ecosystem suites install their tools with the runner.
@@ -57,6 +59,7 @@ release:
 	deploy/packages/release "$(KEY)" "$(OUTPUT)" $(MACHINES:%=$(TARGET)/%-unknown-linux-gnu/dist)
 
 up:
+	@deploy/plan-build up $(TARGET)/$(PROFILE)
 	deploy/install-packages run
 	cargo build --profile $(PROFILE) --locked
 	$(KEELSON) local up --dir $(DIR) --nodes $(NODES) --control-planes $(CONTROL_PLANES)
@@ -90,6 +93,7 @@ export KEELSON_FOCUS = $(value FOCUS)
 export KEELSON_FILTER = $(value FILTER)
 
 test: python
+	@deploy/plan-build test $(TARGET)/debug
 	@$(RUNNER) test
 
 test-unit: python
@@ -124,16 +128,16 @@ test-kernel test-upgrade rivals judge beside chaos: python
 	@$(RUNNER) full $(PART)
 
 conformance: python
-	cargo build --profile $(PROFILE) --locked
-	@$(SUITE) conformance --programs $(TARGET)/$(PROFILE) $(PART)
+	cargo build --profile $(SUITE_PROFILE) --locked
+	@$(SUITE) conformance --programs $(TARGET)/$(SUITE_PROFILE) $(PART)
 
 conformance-gateway: python
-	cargo build --profile $(PROFILE) --locked
-	@$(SUITE) conformance.gateway --programs $(TARGET)/$(PROFILE)
+	cargo build --profile $(SUITE_PROFILE) --locked
+	@$(SUITE) conformance.gateway --programs $(TARGET)/$(SUITE_PROFILE)
 
 test-ecosystem: python
-	cargo build --profile $(PROFILE) --locked
-	@$(SUITE) ecosystem --programs $(TARGET)/$(PROFILE) $(ONLY)
+	cargo build --profile $(SUITE_PROFILE) --locked
+	@$(SUITE) ecosystem --programs $(TARGET)/$(SUITE_PROFILE) $(ONLY)
 
 qualify: python
 	@$(SUITE) qualify $(PART)
