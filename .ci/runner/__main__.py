@@ -1,4 +1,4 @@
-"""Orders the phases of a run: downloads go on while the workspace compiles, and clippy while the tests run."""
+"""Orders the phases of a run: downloads and the first tests go on while cargo compiles, and clippy while the rest run."""
 
 import argparse
 import os
@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 
 from . import lint, nextest, parts, tools
@@ -14,6 +14,7 @@ from .outcome import mark_tests_started
 from .parts import Part
 from .paths import ROOT
 from .report import Phase, Report, TestResult
+from .stages import Stage, stages_of
 
 
 class Run:
@@ -21,6 +22,7 @@ class Run:
         self.skips = skips
         self.report = Report()
         self.started = time.monotonic()
+        self.seed = os.environ.get("KEELSON_SEED", str(int(time.time())))
 
     def elapsed(self) -> float:
         return time.monotonic() - self.started
@@ -50,57 +52,83 @@ class Run:
             self.phase("linters", lint.linters)
         self.phase("clippy", lint.clippy)
 
+    def check(self, part: Part) -> None:
+        if part.packages and os.geteuid() != 0:
+            raise ValueError("these tests need root; `make test-unit` runs the tests that do not")
+        tools.check_installable(self.needed_tools(part))
+
     def test(self, selected: dict[str, Part], with_lints: bool) -> None:
         for part in selected.values():
-            if part.packages and os.geteuid() != 0:
-                raise ValueError("these tests need root; `make test-unit` runs the tests that do not")
-            tools.check_installable(self.needed_tools(part))
-        with ThreadPoolExecutor() as background:
-            build = background.submit(self.phase, "build", nextest.build)
+            self.check(part)
+        # One worker, because cargo's commands lock the target directory.
+        with ThreadPoolExecutor(max_workers=1) as cargo, ThreadPoolExecutor() as background:
+            builds: dict[nextest.Build, Future[bool]] = {}
+
+            def compile_once(build: nextest.Build) -> Future[bool]:
+                if build not in builds:
+                    builds[build] = cargo.submit(self.phase, f"build ({build.name})", build.compile)
+                return builds[build]
+
             for name, part in selected.items():
+                stages = stages_of(name, part)
+                compile_once(stages[0].build)
                 if not self.phase(f"install ({name})", partial(self.install, part)):
                     continue
+                # Indexing needs nextest, which the install phase brings.
+                ready = [cargo.submit(self.index, stage, compile_once(stage.build)) for stage in stages]
+                runs = [background.submit(self.run_when, *pair) for pair in zip(ready, stages, strict=True)]
                 if with_lints:
                     self.phase("linters", lint.linters)
-                # Indexing needs nextest, which the install phase brings.
-                if not (build.result() and self.phase(f"index ({name})", nextest.index_binaries)):
+                    if ready[-1].result():
+                        self.phase("clippy", lint.clippy)
+                failed = [result for run in runs for result in run.result() if not result.passed]
+                if not ready[-1].result():
                     return
-                clippy = background.submit(self.phase, "clippy", lint.clippy) if with_lints else None
-                self.phase(f"tests ({name})", partial(self.run_part, name, part))
-                if clippy:
-                    clippy.result()
+                if 0 < len(failed) <= int(os.environ.get("KEELSON_MAX_FLAKY", "0")):
+                    self.phase(f"retry ({name})", partial(self.retry, failed, part))
 
-    def run_part(self, name: str, part: Part) -> None:
-        env = {**part.env, "KEELSON_QUOTAS_TEST_BINARY": nextest.binary_path("kubelet::quotas")}
+    def index(self, stage: Stage, compiled: Future[bool]) -> bool:
+        return compiled.result() and self.phase(f"index ({stage.name})", stage.build.index)
+
+    def run_when(self, ready: Future[bool], stage: Stage) -> list[TestResult]:
+        results: list[TestResult] = []
+        if ready.result():
+            self.phase(f"tests ({stage.name})", lambda: results.extend(self.run_stage(stage)))
+        self.report.results.extend(results)
+        return results
+
+    def run_stage(self, stage: Stage) -> list[TestResult]:
+        build, part, tests = stage.build, stage.part, stage.part.tests
+        env = self.environment(build, part)
+        if part.new_seed:
+            print(f"KEELSON_SEED={env['KEELSON_SEED']}", flush=True)
+        if only := os.environ.get("KEELSON_FILTER"):
+            tests = f"({tests}) & ({only})"
+        if self.skips:
+            skipped = parts.any_of(*(parts.SKIPPABLE[skip] for skip in self.skips))
+            count = build.count(f"({tests}) & {skipped}", part.ignored)
+            self.report.skipped += count
+            tests = f"({tests}) - {skipped}"
+            if count and not build.count(tests, part.ignored):
+                return []
+        mark_tests_started()
+        return nextest.run(stage.name, build, tests, part, env)
+
+    def environment(self, build: nextest.Build, part: Part) -> dict[str, str]:
+        env = {**part.env, "KEELSON_QUOTAS_TEST_BINARY": build.binary_path("kubelet::quotas")}
         # Only the systemd hosts can run other programs than those beside the tests.
         has_hosts = "binary(=systemd)" in part.tests
         is_optimized = part.optimized or (has_hosts and os.environ.get("KEELSON_BUILD_PROFILE") == "release")
         if is_optimized and "KEELSON_PROGRAMS" not in os.environ:
             env["KEELSON_PROGRAMS"] = str(nextest.build_optimized())
         if part.new_seed:
-            env["KEELSON_SEED"] = os.environ.get("KEELSON_SEED", str(int(time.time())))
-            print(f"KEELSON_SEED={env['KEELSON_SEED']}", flush=True)
-        tests = part.tests
-        if only := os.environ.get("KEELSON_FILTER"):
-            tests = f"({tests}) & ({only})"
-        if self.skips:
-            skipped = parts.any_of(*(parts.SKIPPABLE[skip] for skip in self.skips))
-            count = nextest.count(f"({tests}) & {skipped}", part.ignored)
-            self.report.skipped += count
-            tests = f"({tests}) - {skipped}"
-            if count and not nextest.count(tests, part.ignored):
-                return
-        mark_tests_started()
-        results = nextest.run(name, tests, part, env)
-        self.report.results += results
-        self.retry([result for result in results if not result.passed], part, env)
+            env["KEELSON_SEED"] = self.seed
+        return env
 
-    def retry(self, failed: list[TestResult], part: Part, env: dict[str, str]) -> None:
-        if not failed or len(failed) > int(os.environ.get("KEELSON_MAX_FLAKY", "0")):
-            return
-        print("==> running the failed tests again, one at a time", flush=True)
+    def retry(self, failed: list[TestResult], part: Part) -> None:
         tests = parts.any_of(*(f"binary_id(={result.binary}) & test(={result.name})" for result in failed))
-        again = nextest.run("retry", tests, part, env, "--test-threads=1")
+        env = self.environment(nextest.ALL, part)
+        again = nextest.run("retry", nextest.ALL, tests, part, env, "--test-threads=1")
         passed = {str(result) for result in again if result.passed}
         self.report.flaky += [result for result in failed if str(result) in passed]
 
