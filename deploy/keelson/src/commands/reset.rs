@@ -28,7 +28,7 @@ pub(super) const VOLUMES_DIR: &str = "/var/lib/keelson/volumes";
 /// Exists until the reset is complete, because the leftovers of an interrupted reset could look like another
 /// installation.
 const RESET_MARKER: &str = "/var/lib/keelson/reset";
-/// A rehearsal began with these empty. A real restore on this host would take its volumes for the current data.
+/// Also deleted at the end of a rehearsal. A real restore on this host would take its volumes for the current data.
 const REHEARSAL_DIRS: [&str; 3] = [VOLUMES_DIR, rehearsal::BACKUP_DIR, CONFIG_DIR];
 /// The daemons that run as their own users.
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
@@ -263,10 +263,35 @@ pub(super) fn own_paths() -> impl Iterator<Item = String> {
     of_daemons.chain(OWNED_PATHS.map(String::from))
 }
 
-/// Those that exist.
 fn own_files(root: &Path) -> Vec<PathBuf> {
-    let all = own_paths().map(|path| root.join(path.trim_start_matches('/')));
+    existing(root, own_paths())
+}
+
+fn existing(root: &Path, paths: impl Iterator<Item = String>) -> Vec<PathBuf> {
+    let all = paths.map(|path| root.join(path.trim_start_matches('/')));
     all.filter(|path| path.symlink_metadata().is_ok()).collect()
+}
+
+/// A file or volume that would be deleted if a rehearsal began and ended on this host.
+pub(super) fn find_data_at_risk(root: &Path) -> Result<Option<PathBuf>> {
+    let volumes = root.join(VOLUMES_DIR.trim_start_matches('/'));
+    let mut pending = existing(root, REHEARSAL_DIRS.map(String::from).into_iter().chain(own_paths()));
+    while let Some(path) = pending.pop() {
+        if !path.is_dir() {
+            return Ok(Some(path));
+        }
+        let describe = || format!("cannot read {}", path.display());
+        for entry in fs::read_dir(&path).with_context(describe)? {
+            let entry = entry.with_context(describe)?;
+            // Packages create empty directories, but an empty volume is still a volume.
+            let is_volume = path == volumes && entry.file_name() != wipe::LOST_AND_FOUND;
+            if is_volume || !entry.file_type().with_context(describe)?.is_dir() {
+                return Ok(Some(entry.path()));
+            }
+            pending.push(entry.path());
+        }
+    }
+    Ok(None)
 }
 
 /// Stops the units. The kubelet must stop before the pods, or it would restart them.
@@ -368,5 +393,42 @@ mod tests {
         for path in others {
             assert!(root.path().join(path).exists(), "{path}");
         }
+    }
+
+    #[test]
+    fn rehearsal_finds_whatever_its_reset_would_delete() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        for empty in [
+            "disk",
+            "etc/kubernetes/pki",
+            "var/backups",
+            "var/lib/keelson/volumes/lost+found",
+            "var/lib/kubelet",
+        ] {
+            fs::create_dir_all(root.join(empty)).unwrap();
+        }
+        std::os::unix::fs::symlink(root.join("disk"), root.join("var/backups/keelson-rehearsal")).unwrap();
+        fs::write(root.join("var/backups/keelson.tar.gz"), "kept").unwrap();
+        assert_eq!(find_data_at_risk(root).unwrap(), None);
+
+        for file in [
+            "var/backups/keelson-rehearsal/keelson.tar.gz",
+            "etc/kubernetes/addons/app.yaml",
+            "etc/systemd/system/kubelet.service",
+            "var/lib/keelson/cluster/machines.json",
+            "var/lib/keelson/migration/state.json",
+            "var/lib/kube-apiserver/replaced-1/raft/1.log",
+            "var/lib/kubelet/pods/1/volumes/data",
+        ] {
+            let file = root.join(file);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(&file, "data").unwrap();
+            assert_eq!(find_data_at_risk(root).unwrap().as_ref(), Some(&file));
+            fs::remove_file(file).unwrap();
+        }
+        let volume = root.join("var/lib/keelson/volumes/pvc-1");
+        fs::create_dir(&volume).unwrap();
+        assert_eq!(find_data_at_risk(root).unwrap(), Some(volume));
     }
 }

@@ -44,18 +44,12 @@ pub(super) fn check_spare_host(has_cluster: bool) -> Result<()> {
         !has_cluster && crate::node::this_node().is_none(),
         "this host has a cluster's keys or data; {REMEDY}"
     );
-    super::files::collect(Path::new("/"), |file| {
+    if let Some(path) = reset::find_data_at_risk(Path::new("/"))? {
         bail!(
-            "/{} exists, and the end of the rehearsal would delete it; move it elsewhere, or {REMEDY}",
-            file.path.display()
-        )
-    })?;
-    let mut volumes = Path::new(reset::VOLUMES_DIR).read_dir().into_iter().flatten().flatten();
-    ensure!(
-        volumes.all(|entry| entry.file_name() == "lost+found"),
-        "{} has volume data, which the copy could overwrite; {REMEDY}",
-        reset::VOLUMES_DIR
-    );
+            "{} exists, and the end of the rehearsal would delete it; move it elsewhere, or {REMEDY}",
+            path.display()
+        );
+    }
     ensure!(
         host::run("systemctl", &["is-active", "--quiet", "docker"]).is_err(),
         "Docker runs on this host, and its containerd would be cut off from the network; {REMEDY}"

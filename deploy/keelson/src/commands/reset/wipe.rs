@@ -11,7 +11,7 @@ use crate::node::host_state::STORE_PARTS;
 use crate::system::host;
 
 /// Belongs to the file system, not to the daemon.
-const LOST_AND_FOUND: &str = "lost+found";
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
 
 /// Removes a file or a directory, and returns the mount points that were emptied instead. The directory `spared` is
 /// kept with its contents, under whatever path it is found, because pod volumes may share the daemon's disk.
