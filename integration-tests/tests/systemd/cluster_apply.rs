@@ -164,7 +164,19 @@ fn volumes_are_named_before_their_node_is_removed() {
     assert!(run(&workstation, &remove).contains(VOLUME));
     assert!(run(&workstation, &remove).contains("nothing to do"));
     assert!(run(&hosts[0], "keelson why cluster").contains("has its data on two"));
-    assert!(run(&hosts[1], "keelson reset --yes").contains(VOLUME));
+
+    // The API refuses the removed node, and its disk does not name the claim.
+    const LIST: &str = "kubectl get pv -l keelson.dev/node=two";
+    assert!(run(&hosts[0], LIST).contains("default/data"));
+    let name = run(&hosts[0], "kubectl get pvc data -o jsonpath={.spec.volumeName}");
+    let directory = format!("/var/lib/keelson/volumes/{}", name.trim());
+    // The kubelet creates it only for a pod.
+    run(&hosts[1], &format!("mkdir -p {directory}"));
+    let reset = run(&hosts[1], "keelson reset --yes");
+    for expected in ["two was removed from the cluster", LIST, &directory] {
+        assert!(reset.contains(expected), "{expected}: {reset}");
+    }
+    run(&hosts[1], &format!("test -d {directory}"));
 }
 
 /// Holds dpkg's lock until another apt-get has been running for a while.

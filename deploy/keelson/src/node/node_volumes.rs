@@ -100,36 +100,48 @@ fn check_abandoned(name: &str, tied: &[Value], may_be_abandoned: bool, remedy: &
 
 /// Prints this host's volumes: those that the cluster knows, and whatever else is in `directory`.
 pub fn print_local(name: Option<&str>, directory: &Path) {
-    let volumes = match name.map(list_own).transpose() {
-        Ok(volumes) => volumes.unwrap_or_default(),
-        Err(error) => {
-            output::line(format_args!(
-                "cannot ask the cluster for volumes outside {}: {error:#}",
+    for line in describe_local(name.map(|name| (name, list_own(name))), directory) {
+        output::line(line);
+    }
+}
+
+/// `answer` is the node's name, and what the cluster has said about its volumes.
+fn describe_local(answer: Option<(&str, Result<Vec<Value>>)>, directory: &Path) -> Vec<String> {
+    let mut lines = Vec::new();
+    let volumes = match answer {
+        Some((_, Ok(volumes))) => volumes,
+        // This is the usual case, because the API refuses a node once it has been removed.
+        Some((name, Err(error))) => {
+            lines.push(format!("cannot ask the cluster for this node's volumes: {error:#}"));
+            lines.push(format!(
+                "this host does not record their claims, or volumes outside {}, whose data stays too; an administrator can list them with `kubectl get pv -l {NODE_LABEL}={name}`",
                 directory.display()
             ));
             Vec::new()
         }
+        None => Vec::new(),
     };
-    let mut lines = Vec::from_iter(volumes.iter().map(describe));
+    let mut kept = Vec::from_iter(volumes.iter().map(describe));
     for entry in directory.read_dir().into_iter().flatten().flatten() {
         let path = entry.path().display().to_string();
         // A move leaves its record as a symlink to nothing.
         let is_backup_index = entry.path().extension().is_some_and(|extension| extension == "index");
         let has_data = entry.file_name() != "lost+found" && !is_backup_index && entry.path().exists();
         if has_data && !volumes.iter().any(|volume| volume["spec"]["local"]["path"] == path) {
-            lines.push(path);
+            kept.push(path);
         }
     }
-    if !lines.is_empty() {
-        output::line("the data of these volumes stays on this host, where the cluster can no longer use it:");
-        output::line(format_args!("  {}", lines.join("\n  ")));
+    if !kept.is_empty() {
+        lines.push("the data of these volumes stays on this host, where the cluster can no longer use it:".to_owned());
+        lines.extend(kept.iter().map(|volume| format!("  {volume}")));
     }
+    lines
 }
 
 fn list_own(name: &str) -> Result<Vec<Value>> {
     let api = super::client_as("kubelet")?;
     // The only list that a kubelet may read.
-    let mut volumes = block_on(api.list(VOLUMES_PATH, &format!("keelson.dev/node={name}")))??;
+    let mut volumes = block_on(api.list(VOLUMES_PATH, &format!("{NODE_LABEL}={name}")))??;
     // An NFS volume has the label while this node deletes it.
     volumes.retain(|volume| volume["spec"]["nfs"].is_null());
     Ok(volumes)
@@ -228,6 +240,23 @@ mod tests {
                 [&volumes[0], &volumes[2]],
                 "{hostnames:?}"
             );
+        }
+    }
+
+    #[test]
+    fn removed_node_lists_its_directories_and_says_what_it_cannot_know() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume = directory.path().join("pvc-1");
+        std::fs::create_dir(&volume).unwrap();
+        let refusal = anyhow::anyhow!("two was removed from the cluster");
+        let text = describe_local(Some(("two", Err(refusal))), directory.path()).join("\n");
+        for expected in [
+            "two was removed from the cluster",
+            "does not record their claims, or volumes outside",
+            "`kubectl get pv -l keelson.dev/node=two`",
+            &format!("\n  {}", volume.display()),
+        ] {
+            assert!(text.contains(expected), "{expected}: {text}");
         }
     }
 }
