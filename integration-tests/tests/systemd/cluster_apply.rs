@@ -166,6 +166,7 @@ fn volumes_are_named_before_their_node_is_removed() {
     assert!(run(&hosts[0], "keelson why cluster").contains("has its data on two"));
 
     // The API refuses the removed node, and its disk does not name the claim.
+    assert_fails(&hosts[1], "keelson status", "two was removed from the cluster");
     const LIST: &str = "kubectl get pv -l keelson.dev/node=two";
     assert!(run(&hosts[0], LIST).contains("default/data"));
     let name = run(&hosts[0], "kubectl get pvc data -o jsonpath={.spec.volumeName}");

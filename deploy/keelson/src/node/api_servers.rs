@@ -157,7 +157,7 @@ fn edit_kubeconfigs(paths: &[PathBuf], edit: impl Fn(&mut Value) -> bool) -> Res
 
 /// Prints whether this node reaches the cluster and knows all API servers. Returns the number of problems.
 pub async fn report_status() -> usize {
-    let checked = check().await;
+    let checked = async { check(&super::client_as("kubelet")?).await }.await;
     let is_problem = checked.is_err();
     let summary = checked.unwrap_or_else(|error| format!("{error:#}"));
     output::line(format_args!("\nAPI access: {summary}"));
@@ -165,12 +165,14 @@ pub async fn report_status() -> usize {
     usize::from(is_problem)
 }
 
-async fn check() -> Result<String> {
-    let api = super::client_as("kubelet")?;
+async fn check(api: &ApiClient) -> Result<String> {
     let servers = api.servers().join(", ");
-    let members = fetch_members(&api)
-        .await
-        .with_context(|| format!("none of {servers} serves this node"))?;
+    let not_served = || format!("none of {servers} serves this node");
+    let members = fetch_members(api).await.with_context(not_served)?;
+    if members.is_none() {
+        // An earlier release forbids only the list. A node that was removed is refused everything.
+        api.get("/version").await.with_context(not_served)?;
+    }
     let mut missing = members.unwrap_or_default();
     missing.retain(|member| !api.servers().contains(member));
     ensure!(
@@ -183,7 +185,48 @@ async fn check() -> Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+    use std::sync::Arc;
+
+    use rustls::pki_types::PrivateKeyDer;
+    use rustls::{ServerConfig, ServerConnection, StreamOwned};
+
     use super::*;
+
+    /// A server that answers 403 with `message`, except for the `allowed` paths.
+    fn refusing_server(message: &'static str, allowed: &'static [&str]) -> ApiClient {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let api = ApiClient::unverified(&listener.local_addr().unwrap().to_string()).unwrap();
+        let identity = rcgen::generate_simple_self_signed([]).unwrap();
+        let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+        let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![identity.cert.der().clone()], key);
+        let config = Arc::new(config.unwrap());
+        std::thread::spawn(move || {
+            for socket in listener.incoming() {
+                let mut stream = StreamOwned::new(ServerConnection::new(config.clone()).unwrap(), socket.unwrap());
+                let lines = BufReader::new(&mut stream).lines().map_while(Result::ok);
+                let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
+                let path = head.split(' ').nth(1).unwrap_or_default();
+                let code = if allowed.contains(&path) { 200 } else { 403 };
+                let body = json!({"message": message}).to_string();
+                let headers = format!("content-length: {}\r\nconnection: close", body.len());
+                let _ = write!(stream, "HTTP/1.1 {code} \r\n{headers}\r\n\r\n{body}");
+            }
+        });
+        api
+    }
+
+    #[tokio::test]
+    async fn removed_node_has_no_access_but_a_node_of_an_earlier_release_has() {
+        check(&refusing_server("forbidden", &["/version"])).await.unwrap();
+        let error = check(&refusing_server("two was removed", &[])).await.unwrap_err();
+        assert!(format!("{error:#}").contains("two was removed"), "{error:#}");
+    }
 
     #[test]
     fn kubeconfig_gains_members_and_loses_obsolete_addresses() {
