@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use diagnosis::volume_fits_node;
-use local_volumes::moves::{MoveOrder, printable};
+use local_volumes::moves::MoveOrder;
 use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 
@@ -128,7 +128,7 @@ fn describe_local(answer: Option<(&str, Result<Vec<Value>>)>, directory: &Path) 
         let is_backup_index = entry.path().extension().is_some_and(|extension| extension == "index");
         let has_data = entry.file_name() != "lost+found" && !is_backup_index && entry.path().exists();
         if has_data && !volumes.iter().any(|volume| volume["spec"]["local"]["path"] == path) {
-            kept.push(path);
+            kept.push(output::single_line(&path));
         }
     }
     if !kept.is_empty() {
@@ -187,7 +187,7 @@ fn describe(volume: &Value) -> String {
     let spec = &volume["spec"];
     let location = match spec["local"]["path"].as_str() {
         // An earlier release took it from the node unchecked.
-        Some(path) => printable(path),
+        Some(path) => output::single_line(path),
         None => format!("PersistentVolume {}", text(&volume["metadata"]["name"])),
     };
     if spec["claimRef"]["namespace"].is_null() {
@@ -258,5 +258,15 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected}: {text}");
         }
+    }
+
+    #[test]
+    fn path_of_a_volume_stays_on_its_line() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir(directory.path().join("pvc-1\nforged")).unwrap();
+        let volumes = vec![json!({"spec": {"local": {"path": "/srv/pvc-2\nforged"}}})];
+        let lines = describe_local(Some(("two", Ok(volumes))), directory.path());
+        assert_eq!(lines.len(), 3, "{lines:?}");
+        assert!(lines[1..].iter().all(|line| line.ends_with(" forged")), "{lines:?}");
     }
 }
