@@ -9,6 +9,7 @@ use crate::release::package::PackageFormat;
 use crate::release::platform::{self, Platform};
 
 pub const PROBE_SCRIPT: &str = include_str!("probe.sh");
+const CA_FILE: &str = "/etc/kubernetes/pki/ca.crt";
 
 #[derive(Debug, Default)]
 pub struct HostFacts {
@@ -94,6 +95,17 @@ impl HostFacts {
     }
 }
 
+/// [`HostFacts::cas`] of this host. They change during a CA rotation.
+pub(super) fn own_cas() -> BTreeSet<String> {
+    cas_in(&std::fs::read_to_string(CA_FILE).unwrap_or_default())
+}
+
+fn cas_in(pem: &str) -> BTreeSet<String> {
+    let pairs = pem.lines().zip(pem.lines().skip(1));
+    let first_lines = pairs.filter(|(header, _)| header.contains("BEGIN"));
+    first_lines.map(|(_, line)| line.trim().to_owned()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -110,5 +122,18 @@ mod tests {
             let outcome = HostFacts::parse(facts).ensure_is_node("w1", &cas);
             assert_eq!(outcome.is_ok(), expected, "{facts}");
         }
+    }
+
+    #[test]
+    fn own_cas_are_those_that_the_probe_reports() {
+        let pem = "-----BEGIN CERTIFICATE-----\nold\nrest\n-----END CERTIFICATE-----\n\
+                   -----BEGIN CERTIFICATE-----\r\nnew\r\n-----END CERTIFICATE-----\r\n";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, pem).unwrap();
+        let command = PROBE_SCRIPT.lines().find(|line| line.contains(CA_FILE)).unwrap();
+        let command = command.replace(CA_FILE, file.path().to_str().unwrap());
+        let probed = HostFacts::parse(&crate::system::host::run("sh", &["-c", &command]).unwrap());
+        assert_eq!(probed.cas.len(), 2);
+        assert_eq!(cas_in(pem), probed.cas);
     }
 }

@@ -8,14 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use serde::de::DeserializeOwned;
 
-use super::facts::{HostFacts, PROBE_SCRIPT};
+use super::facts::{HostFacts, PROBE_SCRIPT, own_cas};
 use super::ssh::SshTarget;
 use crate::cluster::nodes::ClusterNode;
 use crate::cluster::workloads::WorkloadsFlag;
 use crate::config::{ClusterConfig, Host, SshSettings};
 use crate::node;
 use crate::release::component::COMPONENTS;
-use crate::system::host;
 
 /// Where a release is uploaded. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
 pub const STAGE_DIR: &str = "/var/lib/keelson/apply/release";
@@ -54,8 +53,7 @@ impl Remote {
     pub fn for_node(node: &ClusterNode, user: &str) -> Result<(Self, HostFacts)> {
         let remote = Self::with_config(node, Some(user), &node::files::applied()?.unwrap_or_default().config)?;
         let facts = HostFacts::parse(&remote.run(PROBE_SCRIPT, "")?);
-        let own = HostFacts::parse(&host::run("sh", &["-c", PROBE_SCRIPT])?);
-        facts.ensure_is_node(&node.name, &own.cas)?;
+        facts.ensure_is_node(&node.name, &own_cas())?;
         Ok((remote, facts))
     }
 
