@@ -31,7 +31,7 @@ struct Inventory {
     /// The API server's metrics, which include its feature gates.
     metrics: Result<String>,
     snapshot: Snapshot,
-    versions: Vec<versions::VersionPair>,
+    versions: Vec<versions::ServedVersions>,
     nodes: Vec<Value>,
     pods: Vec<Value>,
     volumes: Vec<Value>,

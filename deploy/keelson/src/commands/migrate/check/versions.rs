@@ -14,10 +14,10 @@ use super::super::report::{Report, abbreviated};
 use crate::cluster::api::ApiClient;
 
 /// The objects of one CustomResourceDefinition.
-pub(super) struct VersionPair {
-    /// In a version that is not copied.
-    other: Snapshot,
+pub(super) struct ServedVersions {
     copied: Snapshot,
+    /// One for each version that is not copied.
+    others: Vec<Snapshot>,
 }
 
 fn has_webhook(crd: &Value) -> bool {
@@ -32,40 +32,53 @@ fn other_served_versions<'a>(crd: &'a Value, copied: &ApiResource) -> Vec<&'a st
         .collect()
 }
 
+/// The version that is copied, and then the others. Empty if there is nothing to compare.
+///
 /// Does not trust `status.storedVersions`, which people edit without rewriting the objects.
-pub(super) async fn read(api: &ApiClient, snapshot: &Snapshot) -> Result<Vec<VersionPair>> {
-    let mut pairs = Vec::new();
-    for crd in snapshot.objects(CRDS)?.iter().filter(|crd| !has_webhook(crd)) {
-        let Some(copied) = objects::custom_resource(crd) else {
-            continue;
-        };
-        for version in other_served_versions(crd, &copied) {
-            let other = ApiResource {
-                version: version.to_owned(),
-                ..copied.clone()
-            };
-            let mut other = Snapshot::read(api, &[other, copied.clone()], Consistency::OneRevision).await?;
-            let copied = Snapshot {
-                collections: other.collections.split_off(1),
-            };
-            pairs.push(VersionPair { other, copied });
-        }
+fn versions_to_read(crd: &Value) -> Vec<ApiResource> {
+    let Some(copied) = objects::custom_resource(crd).filter(|_| !has_webhook(crd)) else {
+        return Vec::new();
+    };
+    let others = other_served_versions(crd, &copied).into_iter();
+    let mut versions = Vec::from_iter(others.map(|version| ApiResource {
+        version: version.to_owned(),
+        ..copied.clone()
+    }));
+    if !versions.is_empty() {
+        versions.insert(0, copied);
     }
-    Ok(pairs)
+    versions
 }
 
-pub(super) fn check(definitions: &[Value], pairs: &[VersionPair], report: &mut Report) -> Result<()> {
-    for VersionPair { other, copied } in pairs {
-        let version = &other.collections[0].resource.version;
+pub(super) async fn read(api: &ApiClient, snapshot: &Snapshot) -> Result<Vec<ServedVersions>> {
+    let mut served = Vec::new();
+    for crd in snapshot.objects(CRDS)? {
+        let all = Snapshot::read(api, &versions_to_read(&crd), Consistency::OneRevision).await?;
+        let mut versions = all.collections.into_iter().map(|collection| Snapshot {
+            collections: vec![collection],
+        });
+        if let Some(copied) = versions.next() {
+            let others = versions.collect();
+            served.push(ServedVersions { copied, others });
+        }
+    }
+    Ok(served)
+}
+
+pub(super) fn check(definitions: &[Value], served: &[ServedVersions], report: &mut Report) -> Result<()> {
+    for ServedVersions { copied, others } in served {
         let resource = &copied.collections[0].resource;
-        for (path, objects) in compare::compare(other, copied, CopyTarget::Keelson)?.dropped_fields {
-            let field = path.trim_start_matches(&resource.name());
-            let reason = format!(
-                "{} would lose {field}, which {version} has and {} lacks; add it to that version's schema, or move its data",
-                abbreviated(&objects),
-                resource.version
-            );
-            report.untranslatable(&resource.name(), reason);
+        for other in others {
+            let version = &other.collections[0].resource.version;
+            for (path, objects) in compare::compare(other, copied, CopyTarget::Keelson)?.dropped_fields {
+                let field = path.trim_start_matches(&resource.name());
+                let reason = format!(
+                    "{} would lose {field}, which {version} has and {} lacks; add it to that version's schema, or move its data",
+                    abbreviated(&objects),
+                    resource.version
+                );
+                report.untranslatable(&resource.name(), reason);
+            }
         }
     }
     for crd in definitions {
@@ -119,10 +132,11 @@ mod tests {
         let mut other = boats(json!({"size": 1, "legacy": "x"}));
         other.collections[0].resource.version = "v1alpha1".into();
         let copied = boats(json!({"size": 1}));
-        let pairs = [VersionPair { other, copied }];
+        let others = vec![other];
+        let served = [ServedVersions { copied, others }];
 
         let mut report = Report::default();
-        check(&[definition("None", true)], &pairs, &mut report).unwrap();
+        check(&[definition("None", true)], &served, &mut report).unwrap();
         let errors = Vec::from_iter(&report.errors);
         assert_eq!((errors.len(), report.warnings.len()), (1, 0), "{report:?}");
         assert_eq!(errors[0].subject, BOATS);
@@ -133,7 +147,7 @@ mod tests {
         );
 
         let mut report = Report::ignoring(&[BOATS.to_owned()]);
-        check(&[definition("None", true)], &pairs, &mut report).unwrap();
+        check(&[definition("None", true)], &served, &mut report).unwrap();
         assert_eq!((report.errors.len(), report.warnings.len()), (0, 1));
     }
 
@@ -144,5 +158,16 @@ mod tests {
             check(&[definition(strategy, is_served)], &[], &mut report).unwrap();
             assert_eq!(report.warnings.len(), warnings, "{strategy} {is_served}");
         }
+    }
+
+    #[test]
+    fn each_version_is_listed_once() {
+        let names = |crd: &Value| Vec::from_iter(versions_to_read(crd).into_iter().map(|resource| resource.version));
+        let mut crd = definition("None", true);
+        let versions = crd["spec"]["versions"].as_array_mut().unwrap();
+        versions.push(json!({"name": "v2", "served": true}));
+        assert_eq!(names(&crd), ["v1", "v1alpha1", "v2"]);
+        assert!(names(&definition("None", false)).is_empty());
+        assert!(names(&definition("Webhook", true)).is_empty());
     }
 }
