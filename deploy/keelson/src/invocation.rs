@@ -3,9 +3,9 @@
 
 use anyhow::{Context, Result};
 use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
+use keelson_core::system::output;
 
 use crate::Cli;
-use crate::system::output;
 
 /// The reporting commands, and the lists in their JSON output.
 const REPORTS: &[(&str, &[&str])] = &[

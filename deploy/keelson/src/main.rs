@@ -1,28 +1,21 @@
 //! `keelson`, the operator CLI: certificates, multi-node and local clusters, backups, upgrades and diagnostics.
 //!
-//! Each layer uses only those after it: [`commands`], [`local`], [`fleet`], [`node`], [`cluster`], [`release`],
-//! [`config`], [`pki`], [`system`].
+//! This crate only parses the command line. Each of the others uses only those after it: [`keelson_provision`],
+//! [`keelson_commands`], [`keelson_core`].
 
-mod cluster;
-mod commands;
-mod config;
-mod fleet;
 mod invocation;
-mod local;
 #[cfg(test)]
 mod manual;
-mod node;
-mod pki;
-mod release;
-mod system;
 
 use std::process::ExitCode;
 
-use commands::{
-    apply, backup, console, image, ingress, init_config, kubectl, manifests, member, reset, setup, status, support,
-    token, upgrade, user, virtual_address, why,
+use keelson_commands::{
+    backup, check, config, console, fencing, ingress, init_config, kubectl, manifests, member, pki, reset, setup,
+    status, support, token, user, virtual_address, volume, why,
 };
-use system::{output, report};
+use keelson_core::node;
+use keelson_core::system::{output, report};
+use keelson_provision::{apply, image, local, migrate, upgrade};
 
 /// Set up and operate Keelson, a Kubernetes cluster manager.
 #[derive(clap::Parser)]
@@ -36,7 +29,7 @@ struct Cli {
 enum Command {
     /// Manage the cluster's certificates.
     #[command(subcommand)]
-    Pki(commands::pki::PkiCommand),
+    Pki(pki::PkiCommand),
     /// Run test clusters on this host, each node in its own network namespace with its own containerd.
     #[command(subcommand)]
     Local(local::LocalCommand),
@@ -46,18 +39,18 @@ enum Command {
     Init(setup::InitArguments),
     /// View and change the cluster configuration.
     #[command(subcommand)]
-    Config(commands::config::ConfigCommand),
+    Config(config::ConfigCommand),
     /// Install, join, reconfigure and upgrade the hosts of a cluster configuration over SSH.
     Apply(apply::ApplyArguments),
     /// Move a running kubeadm cluster to Keelson, and back, while its containers keep running.
     #[command(subcommand)]
-    Migrate(commands::migrate::MigrateCommand),
+    Migrate(migrate::MigrateCommand),
     /// Add, reboot and remove nodes. Run on a control plane node.
     #[command(subcommand)]
     Node(setup::NodeCommand),
     /// Test the settings for powering off lost nodes. Run on each control plane node.
     #[command(subcommand)]
-    Fencing(commands::fencing::FencingCommand),
+    Fencing(fencing::FencingCommand),
     /// Join this host to a cluster, with a join token or a bundle from `keelson node add`.
     Join(setup::JoinArguments),
     /// Back up the running cluster to a single file. Run on a control plane node.
@@ -76,11 +69,11 @@ enum Command {
     /// Give colleagues expiring kubeconfigs, and revoke them.
     User(user::UserArguments),
     /// List, back up, restore and move local volumes.
-    Volume(commands::volume::VolumeArguments),
+    Volume(volume::VolumeArguments),
     /// Show the status of this node and its cluster: daemons, API servers, nodes, certificates and warnings.
     Status,
     /// Test the cluster end to end with temporary pods: network, Services, DNS, NetworkPolicy, volumes and more.
-    Check(commands::check::CheckArguments),
+    Check(check::CheckArguments),
     /// Take this host out of its cluster: stop its daemons and pods, and delete their files.
     Reset(reset::ResetArguments),
     /// Open the web console in a browser, signed in as the kubeconfig's user.
@@ -117,15 +110,15 @@ fn main() -> ExitCode {
         _ => node::rehearsal::enter(),
     };
     let dispatch = || match cli.command {
-        Command::Pki(command) => commands::pki::run(command),
+        Command::Pki(command) => pki::run(command),
         Command::Local(command) => local::run(command),
         Command::Preflight(flags) => flags.check_networks().and_then(|()| node::preflight::run()),
         Command::Init(arguments) => setup::init(&arguments).inspect(|()| kubectl::suggest_if_missing()),
-        Command::Config(command) => commands::config::run(&command),
+        Command::Config(command) => config::run(&command),
         Command::Apply(arguments) => apply::apply(&arguments),
-        Command::Migrate(command) => commands::migrate::run(&command),
+        Command::Migrate(command) => migrate::run(&command),
         Command::Node(command) => setup::node(&command),
-        Command::Fencing(command) => commands::fencing::run(&command),
+        Command::Fencing(command) => fencing::run(&command),
         Command::Backup(arguments) => backup::run(arguments),
         Command::Restore(arguments) => backup::restore(&arguments),
         Command::Member(arguments) => member::run(&arguments),
@@ -134,11 +127,12 @@ fn main() -> ExitCode {
         Command::VirtualAddress(arguments) => virtual_address::virtual_address(&arguments),
         Command::Token(command) => token::token(&command),
         Command::User(arguments) => user::run(&arguments),
-        Command::Volume(arguments) => commands::volume::run(&arguments),
-        Command::Status => status::status(),
-        Command::Check(arguments) => commands::check::run(&arguments),
+        Command::Volume(arguments) => volume::run(&arguments),
+        Command::Status => status::status(migrate::report_status),
+        Command::Check(arguments) => check::run(&arguments),
         Command::Reset(arguments) => reset::reset(&arguments),
         Command::Console(arguments) => console::run(&arguments),
+        Command::Why(arguments) if arguments.is_help() => invocation::print_help("why"),
         Command::Why(arguments) => why::why(&arguments),
         Command::SupportBundle(arguments) => support::run(arguments),
         Command::Manifests(command) => manifests::run(&command),

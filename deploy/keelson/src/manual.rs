@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use clap::CommandFactory;
+use keelson_core::node;
 
 use crate::invocation::Invocation;
-use crate::node;
 use lines::Line;
 
 #[path = "../../../integration-tests/src/manual.rs"]

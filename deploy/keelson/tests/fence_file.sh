@@ -1,5 +1,5 @@
 #!/bin/sh
-# A fence agent for unit tests. See `file_device` in src/system/fence_agent.rs.
+# A fence agent for unit tests. See `file_device` in core/src/system/fence_agent.rs.
 IFS='=' read -r _ action
 IFS='=' read -r _ file
 power=$(cat "$file") || exit 1

@@ -1,0 +1,100 @@
+//! The namespace that holds every object of a run.
+
+use anyhow::{Result, ensure};
+use diagnosis::Json;
+use jiff::{SignedDuration, Timestamp};
+use keelson_core::cluster::api::ApiClient;
+use keelson_core::system::output;
+use serde_json::{Value, json};
+
+use super::results::{Check, Verdict};
+use super::{CheckRun, poll};
+
+const NAMESPACES: &str = "/api/v1/namespaces";
+const NAME_PREFIX: &str = "keelson-check-";
+const LABEL: &str = "keelson.dev/check";
+/// Longer than a run with the largest timeout.
+pub const MAX_RUN_TIME: SignedDuration = SignedDuration::from_hours(1);
+
+/// Also deletes the namespaces of runs that were killed.
+pub async fn create(api: &ApiClient) -> Result<String> {
+    let earlier = api.list(NAMESPACES, LABEL).await?;
+    let metadata = json!({"generateName": NAME_PREFIX, "labels": {LABEL: "true"}});
+    let own = api.create(NAMESPACES, &json!({"metadata": metadata})).await?;
+    output::line(format_args!("testing in the temporary namespace {}", own.name()));
+    for namespace in earlier.iter().filter(|namespace| is_abandoned(namespace, &own)) {
+        let name = namespace.name();
+        output::line(format_args!("deleting the namespace {name}, left by an earlier run"));
+        if let Err(error) = api.delete(&format!("{NAMESPACES}/{name}")).await {
+            output::line(format_args!("warning: cannot delete it: {error:#}"));
+        }
+    }
+    Ok(own.name().to_owned())
+}
+
+/// Both times are the API server's, so this host's clock does not matter.
+fn is_abandoned(namespace: &Value, own: &Value) -> bool {
+    let created = |object: &Value| object["metadata"]["creationTimestamp"].text().parse::<Timestamp>();
+    let (Ok(then), Ok(now)) = (created(namespace), created(own)) else {
+        return false;
+    };
+    // Unlike the label, this field cannot be added to another namespace later.
+    namespace["metadata"]["generateName"] == NAME_PREFIX && now.duration_since(then) > MAX_RUN_TIME
+}
+
+pub async fn delete(run: &CheckRun<'_>) {
+    let verdict = match delete_and_wait(run).await {
+        Ok(()) => Verdict::Passed,
+        Err(error) => Verdict::failed(error),
+    };
+    run.results.record(Check::Cleanup, "", verdict);
+}
+
+async fn delete_and_wait(run: &CheckRun<'_>) -> Result<()> {
+    let path = format!("{NAMESPACES}/{}", run.namespace);
+    let claims = run.api.list(&run.path("v1", "persistentvolumeclaims"), "").await;
+    run.api.delete(&path).await?;
+
+    let is_gone = |object: &Result<Value>| object.as_ref().is_ok_and(Value::is_null);
+    let namespace = poll(run.start_timeout(), async || run.api.get_optional(&path).await, is_gone).await?;
+    ensure!(
+        namespace.is_null(),
+        "the namespace is still being deleted; see `kubectl describe namespace {}`",
+        run.namespace
+    );
+    for claim in claims.unwrap_or_default() {
+        let Some(name) = claim["spec"]["volumeName"].as_str() else {
+            continue;
+        };
+        let path = format!("/api/v1/persistentvolumes/{name}");
+        let volume = poll(run.start_timeout(), async || run.api.get_optional(&path).await, is_gone).await?;
+        ensure!(
+            volume.is_null(),
+            "the test volume is still being deleted; see `kubectl describe pv {name}`"
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_old_namespaces_of_the_command_are_abandoned() {
+        let namespace = |prefix: &str, time: &str| json!({"metadata": {"generateName": prefix, "creationTimestamp": format!("2026-01-01T{time}Z")}});
+        let own = namespace(NAME_PREFIX, "12:00:00");
+        for (prefix, time, expected) in [
+            (NAME_PREFIX, "10:59:00", true),
+            (NAME_PREFIX, "11:30:00", false),
+            (NAME_PREFIX, "14:00:00", false),
+            ("", "01:00:00", false),
+        ] {
+            assert_eq!(
+                is_abandoned(&namespace(prefix, time), &own),
+                expected,
+                "{prefix} {time}"
+            );
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Creates the objects of the network checks, and runs their probes in the pods.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use anyhow::{Context, Result};
+use check_pod::OPEN_PORT;
+use diagnosis::Json;
+use futures_util::{StreamExt, stream};
+use serde_json::{Value, json};
+
+use super::pods::{self, CheckPod, NAME_LABEL};
+use super::probes::{self, PlannedProbe, Targets};
+use super::results::{Check, Verdict};
+use super::{CONCURRENCY, CheckRun, OptionalCheck};
+
+/// Of the Service, the Ingress and the NetworkPolicy.
+const NAME: &str = "check";
+const NETWORKING: &str = "networking.k8s.io/v1";
+
+/// `sources` are the pods in which probes can run.
+pub async fn check(run: &CheckRun<'_>, pods: &[CheckPod], sources: &[&CheckPod]) {
+    let mut policy_probes = Vec::new();
+    if let Some(backend) = sources.first() {
+        let targets = create_targets(run, backend).await;
+        let plan = |source| (source, probes::plan(source, pods, &targets));
+        policy_probes = execute(run, sources.iter().copied().map(plan).collect()).await;
+    }
+    for check in [Check::PodNetwork, Check::Services, Check::Dns, Check::Gateway] {
+        for pod in pods.iter().filter(|pod| !sources.is_empty() && !sources.contains(pod)) {
+            run.results.record(check, &pod.node, Verdict::skipped("exec failed"));
+        }
+        run.results.print(check);
+    }
+
+    if run.skip.contains(&OptionalCheck::NetworkPolicy) {
+        run.results.record(Check::NetworkPolicy, "", Verdict::skipped("--skip"));
+    } else if !policy_probes.is_empty() {
+        check_policy(run, pods, policy_probes).await;
+    }
+    run.results.print(Check::NetworkPolicy);
+}
+
+type ProbesBySource<'a> = Vec<(&'a CheckPod, Vec<PlannedProbe>)>;
+
+/// Records the verdicts, and returns the probes of the links that work.
+async fn execute<'a>(run: &CheckRun<'_>, planned: ProbesBySource<'a>) -> ProbesBySource<'a> {
+    let execute_in = async |(source, planned): (&'a CheckPod, Vec<PlannedProbe>)| {
+        let requests = planned.iter().map(|planned| planned.probe.clone()).collect();
+        let verdicts = match pods::run_probes(run, source, requests).await {
+            Ok(outcomes) => probes::judge(&planned, &outcomes, run.config),
+            Err(error) => vec![Verdict::failed(error.context("cannot run the probe")); planned.len()],
+        };
+        let mut links = Vec::new();
+        for (planned, verdict) in planned.into_iter().zip(verdicts) {
+            let is_working_link = planned.check == Check::PodNetwork && verdict == Verdict::Passed;
+            run.results.record(planned.check, &planned.subject, verdict);
+            links.extend(is_working_link.then_some(planned));
+        }
+        (!links.is_empty()).then_some((source, links))
+    };
+    let executed = stream::iter(planned).map(execute_in).buffered(CONCURRENCY);
+    executed.filter_map(std::future::ready).collect().await
+}
+
+async fn check_policy(run: &CheckRun<'_>, pods: &[CheckPod], links: ProbesBySource<'_>) {
+    let policy = json!({
+        "metadata": {"name": NAME},
+        "spec": {"podSelector": {}, "ingress": [{"ports": [{"port": OPEN_PORT}]}]},
+    });
+    if let Err(error) = run.api.create(&run.path(NETWORKING, "networkpolicies"), &policy).await {
+        run.results.record(Check::NetworkPolicy, "", Verdict::failed(error));
+        return;
+    }
+    let planned = probes::plan_policy(&links);
+    let tested = planned.iter().flat_map(|(_, probes)| probes);
+    let tested = std::collections::BTreeSet::from_iter(tested.map(|planned| &planned.subject));
+    for pod in pods.iter().filter(|pod| !tested.contains(&pod.node)) {
+        let verdict = Verdict::skipped("no other pod reaches this node");
+        run.results.record(Check::NetworkPolicy, &pod.node, verdict);
+    }
+    execute(run, planned).await;
+}
+
+/// Records the checks whose objects cannot be created.
+async fn create_targets(run: &CheckRun<'_>, backend: &CheckPod) -> Targets {
+    let mut targets = Targets {
+        backend: backend.clone(),
+        service_name: format!("{NAME}.{}.svc", run.namespace),
+        service_addresses: Vec::new(),
+        api_addresses: Vec::new(),
+        ingress_host: format!("{}.keelson.invalid", run.namespace),
+        gateways: BTreeMap::new(),
+    };
+    let services = async {
+        let api_service = run.api.get("/api/v1/namespaces/default/services/kubernetes").await?;
+        anyhow::Ok((api_service, create_service(run, backend).await?))
+    };
+    match services.await {
+        Ok((api_service, service)) => {
+            targets.api_addresses = cluster_ips(&api_service);
+            targets.service_addresses = cluster_ips(&service);
+        }
+        Err(error) => {
+            run.results.record(Check::Services, "", Verdict::failed(error));
+            return targets;
+        }
+    }
+    match create_ingress(run, &targets.ingress_host).await {
+        Ok(Ingress::Created(gateways)) => targets.gateways = gateways,
+        Ok(Ingress::Skipped(reason)) => run.results.record(Check::Gateway, "", Verdict::skipped(reason)),
+        Err(error) => run.results.record(Check::Gateway, "", Verdict::failed(error)),
+    }
+    targets
+}
+
+async fn create_service(run: &CheckRun<'_>, backend: &CheckPod) -> Result<Value> {
+    let service = json!({
+        "metadata": {"name": NAME},
+        "spec": {
+            "selector": {NAME_LABEL: backend.name},
+            "ports": [{"port": probes::SERVICE_PORT, "targetPort": OPEN_PORT}],
+            "ipFamilyPolicy": "PreferDualStack",
+        },
+    });
+    let created = run.api.create(&run.path("v1", "services"), &service).await;
+    created.context("cannot create a Service")
+}
+
+fn cluster_ips(service: &Value) -> Vec<IpAddr> {
+    let addresses = service["spec"]["clusterIPs"].items().iter();
+    addresses.filter_map(|address| address.text().parse().ok()).collect()
+}
+
+enum Ingress {
+    /// With the address of each node's gateway.
+    Created(BTreeMap<String, IpAddr>),
+    Skipped(&'static str),
+}
+
+async fn create_ingress(run: &CheckRun<'_>, host: &str) -> Result<Ingress> {
+    if run.skip.contains(&OptionalCheck::Gateway) {
+        return Ok(Ingress::Skipped("--skip"));
+    }
+    let classes = run.api.list(&format!("/apis/{NETWORKING}/ingressclasses"), "").await?;
+    let is_built_in = |class: &&Value| class["spec"]["controller"] == api::ingress::CONTROLLER;
+    let Some(class) = classes
+        .iter()
+        .find(is_built_in)
+        .filter(|_| run.config.components.gateway)
+    else {
+        return Ok(Ingress::Skipped("the built-in gateway is off"));
+    };
+    let backend = json!({"service": {"name": NAME, "port": {"number": probes::SERVICE_PORT}}});
+    let rule = json!({"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}});
+    let ingress = json!({"metadata": {"name": NAME}, "spec": {"ingressClassName": class.name(), "rules": [rule]}});
+    let created = run.api.create(&run.path(NETWORKING, "ingresses"), &ingress).await;
+    created.context("cannot create an Ingress")?;
+    let nodes = keelson_core::cluster::nodes::parse_nodes(&json!({"items": run.nodes}), &Value::Null);
+    Ok(Ingress::Created(
+        nodes.into_iter().map(|node| (node.name, node.address)).collect(),
+    ))
+}

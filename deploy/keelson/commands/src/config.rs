@@ -1,0 +1,411 @@
+//! The command line of `keelson config`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use keelson_core::cluster::api::ApiClient;
+use keelson_core::cluster::config_sealed::LostPart;
+use keelson_core::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
+use keelson_core::cluster::lease::RolloutLease;
+use keelson_core::cluster::rollout::Rollout;
+use keelson_core::cluster::workloads::WorkloadsFlag;
+use keelson_core::cluster::{config_objects, nodes};
+use keelson_core::config::file::{self, ConfigFile};
+use keelson_core::config::{ClusterConfig, adopt, diff, schema};
+use keelson_core::node::host_state::HostState;
+use keelson_core::node::install::CONFIG_DIR;
+use keelson_core::node::node_list::sync_node_list;
+use keelson_core::node::{NodeList, agent, containerd, files, renewal};
+use keelson_core::system::{block_on, output};
+use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
+
+use super::{backup, manifests};
+
+/// View and change the cluster configuration.
+#[derive(clap::Subcommand)]
+pub enum ConfigCommand {
+    /// Print the cluster's configuration, including passwords, and what overrides it. Run on a control plane node.
+    Get,
+    /// Show what applying a file would change. Run on a control plane node.
+    Diff(FileArgument),
+    /// Change the configuration, one node at a time, and roll back if a node fails. Run on a control plane node.
+    Apply {
+        #[command(flatten)]
+        file: FileArgument,
+        #[command(flatten)]
+        workloads: WorkloadsFlag,
+    },
+    /// List the last ten configurations and what each changed, or print one. Run on a control plane node.
+    History {
+        /// The revision to print, including its passwords.
+        revision: Option<usize>,
+    },
+    /// Return to an earlier configuration, one node at a time. Run on a control plane node.
+    Rollback {
+        /// Its number in `keelson config history` [default: the one before the last change, finished or not].
+        revision: Option<usize>,
+        #[command(flatten)]
+        workloads: WorkloadsFlag,
+    },
+    /// Hold the rollout Lease until standard input ends. Used by `keelson apply`.
+    #[command(hide = true)]
+    Hold { holder: String },
+    /// Check a file for errors, without a cluster.
+    Validate(FileArgument),
+    /// Print the JSON schema of the file, for editors.
+    Schema,
+    /// Make a node that an earlier release set up follow the cluster configuration.
+    Enable,
+    /// Bring this node's containerd configuration up to date, and restart containerd if it changed. Pods keep running.
+    Containerd,
+    /// Apply changes to this node. Used by keelson-config.service.
+    #[command(hide = true)]
+    Agent,
+    /// Print the cluster's nodes and the changes that a file would make, as JSON. Used by `keelson apply`.
+    #[command(hide = true)]
+    Summary(FileArgument),
+}
+
+#[derive(clap::Args)]
+pub struct FileArgument {
+    /// The cluster configuration file, or - for standard input.
+    #[arg(short, long, value_name = "FILE")]
+    file: PathBuf,
+}
+
+/// What `keelson apply` needs to know about a running cluster.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ClusterSummary {
+    /// Whether each node is Ready.
+    pub nodes: BTreeMap<String, bool>,
+    pub changes: Vec<String>,
+    /// Why an API server is not ready.
+    pub server_problem: Option<String>,
+    /// Empty up to release 0.2.0.
+    #[serde(default)]
+    pub servers: nodes::ServerProblems,
+}
+
+pub fn run(command: &ConfigCommand) -> Result<()> {
+    match command {
+        ConfigCommand::Schema => output::line(format_args!("{:#}", *schema::SCHEMA)),
+        ConfigCommand::Validate(FileArgument { file }) => {
+            check(ConfigFile::read(file)?, None)?;
+            output::line(format_args!("{} is valid", file.display()));
+        }
+        ConfigCommand::Enable => agent::enable()?,
+        ConfigCommand::Containerd => {
+            let registries = files::applied()?.unwrap_or_default().config.registries;
+            keelson_core::node::this_node().context("this host is not part of a cluster")?;
+            block_on(containerd::update(files::host_environment().cgroup_driver, &registries))??;
+            output::line("containerd's configuration is up to date");
+        }
+        ConfigCommand::Agent => agent::run()?,
+        ConfigCommand::Get => Cluster::open()?.print()?,
+        ConfigCommand::Diff(FileArgument { file }) => {
+            let cluster = Cluster::open()?;
+            print_changes(&cluster.compare(ConfigFile::read(file)?)?.1);
+            block_on(cluster.check_reports())??;
+        }
+        ConfigCommand::Apply { file, workloads } => {
+            let file = ConfigFile::read(&file.file)?;
+            let lease = RolloutLease::acquire(&node_list()?.api()?, "config apply")?;
+            Cluster::open()?.apply(file, workloads, &lease)?;
+        }
+        ConfigCommand::History { revision: None } => block_on(Cluster::open()?.print_history())?,
+        ConfigCommand::History { revision } => print_file(&Cluster::open()?.earlier_file(*revision)?),
+        ConfigCommand::Rollback { revision, workloads } => {
+            let lease = RolloutLease::acquire(&node_list()?.api()?, "config rollback")?;
+            let cluster = Cluster::open()?;
+            let file = ConfigFile::parse("-".as_ref(), &cluster.earlier_file(*revision)?)?;
+            cluster.apply(file, workloads, &lease)?;
+        }
+        ConfigCommand::Hold { holder } => {
+            let lease = RolloutLease::acquire_for(&node_list()?.api()?, holder, Duration::ZERO)?;
+            keelson_core::fleet::remote::stay_until_released(|| lease.check())?;
+        }
+        ConfigCommand::Summary(FileArgument { file }) => {
+            output::line(serde_json::to_string(&Cluster::open()?.summary(file)?)?)
+        }
+    }
+    Ok(())
+}
+
+/// [`ConfigFile::check`], and the syntax of the manifests.
+pub fn check(file: ConfigFile, running: Option<&ClusterConfig>) -> Result<ClusterConfig> {
+    let config = file.check(running)?;
+    manifests::check(&config.manifests)?;
+    Ok(config)
+}
+
+/// Keeps the line breaks at the end, which may belong to a manifest.
+fn print_file(text: &str) {
+    output::line(text.strip_suffix('\n').unwrap_or(text));
+}
+
+fn print_changes(changes: &[String]) {
+    changes.iter().for_each(output::line);
+    if changes.is_empty() {
+        output::line("no changes");
+    }
+}
+
+struct Cluster {
+    api: ApiClient,
+    stored: StoredConfig,
+    /// False if `stored` had to be made from this node's files.
+    is_stored: bool,
+    /// The stored configuration with its sealed keys, unless they are lost.
+    current: ClusterConfig,
+    lost: BTreeMap<&'static str, LostPart>,
+    /// The same with the ConfigMaps' present contents.
+    live: ClusterConfig,
+}
+
+fn unless_lost<T: Default>(key: &'static str, loaded: Result<T>, lost: &mut BTreeMap<&str, LostPart>) -> Result<T> {
+    loaded.or_else(|error| {
+        lost.insert(key, error.downcast()?);
+        Ok(T::default())
+    })
+}
+
+fn node_list() -> Result<NodeList> {
+    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    let found = HostState::read(Path::new("/"));
+    let Some(machine) = found.machine.clone().filter(|_| found.has_authority) else {
+        bail!(found.not_control_plane_message());
+    };
+    renewal::load_or_create_node_list(
+        machine,
+        &Path::new(CONFIG_DIR).join("pki"),
+        OffsetDateTime::now_utc(),
+        None,
+    )
+}
+
+/// This control plane node's revision, or one that describes a cluster from an earlier release.
+pub(crate) fn local_revision() -> Result<Revision> {
+    match files::applied()? {
+        Some(revision) => Ok(revision),
+        None => Ok(Revision {
+            adopted: true,
+            ..Revision::new(&adopt::adopt(&files::read_file)?)?
+        }),
+    }
+}
+
+impl Cluster {
+    fn open() -> Result<Self> {
+        let api = node_list()?.api()?;
+        block_on(async {
+            let stored = match StoredConfig::read(&api).await {
+                Err(error) if error.is::<NotApproved>() => {
+                    output::error(format_args!(
+                        "warning: using this node's copy of the configuration: {error}"
+                    ));
+                    None
+                }
+                stored => stored?,
+            };
+            let is_stored = stored.is_some();
+            let stored = match stored {
+                Some(stored) => stored,
+                None => StoredConfig::new(local_revision()?, config_store::approved_digests(&api).await?),
+            };
+            let mut lost = BTreeMap::new();
+            let sealed = &stored.current.sealed;
+            let current = ClusterConfig {
+                backup: unless_lost("backup", sealed.backup.load(&api).await, &mut lost)?,
+                fencing: unless_lost("fencing", sealed.fencing.load(&api).await, &mut lost)?,
+                manifests: unless_lost("manifests", sealed.manifests.load(&api).await, &mut lost)?,
+                ..stored.current.config.clone()
+            };
+            let live = config_objects::with_config_maps(&api, &current).await?;
+            Ok(Self {
+                api,
+                stored,
+                is_stored,
+                current,
+                lost,
+                live,
+            })
+        })?
+    }
+
+    /// The configuration in a file, and what applying it would change.
+    fn compare(&self, file: ConfigFile) -> Result<(ClusterConfig, Vec<String>)> {
+        let old = &self.current;
+        let new = check(file, Some(old))?;
+        let managed = config_objects::managed_part(self.live.clone(), [old, &new]);
+        ensure!(
+            new.components.service_proxy || managed.api.virtual_address == self.live.api.virtual_address,
+            "the API's virtual IP needs components.serviceProxy; remove it from the ConfigMap kube-system/load-balancing first"
+        );
+        if let Some(address) = new.api.virtual_address {
+            let nodes = block_on(nodes::list(&self.api))??;
+            ensure!(
+                nodes.iter().all(|node| node.address != address),
+                "api.virtualAddress: {address} is the address of a node; choose an unused one"
+            );
+        }
+        let mut changes = diff::lines(&managed, &new);
+        let mut losses = diff::losses(&managed, &new);
+        losses.extend(manifests::losses(&old.manifests, &new.manifests));
+        changes.extend(losses.iter().map(|loss| format!("warning: {loss}")));
+        changes.splice(0..0, self.lost.keys().map(|key| format!("- {key}: (lost)")));
+        if changes.is_empty() && (!self.is_stored || !diff::lines(old, &new).is_empty()) {
+            changes.push("store the present settings as the cluster configuration".into());
+        }
+        if let Some(next) = &self.stored.next {
+            let action =
+                if block_on(next.sealed.load_into(&self.api, next.config.clone()))?.is_ok_and(|next| next == new) {
+                    "resume"
+                } else {
+                    "roll back"
+                };
+            changes.push(format!("{action} an unfinished change"));
+        }
+        Ok((new, changes))
+    }
+
+    /// Fails if a node that missed a rollout could not apply it later.
+    async fn check_reports(&self) -> Result<()> {
+        for (name, report) in NodeReport::list(&self.api).await? {
+            if let Some(error) = report.error.filter(|_| report.revision == self.stored.current.id) {
+                bail!(
+                    "node {name:?} could not apply the present configuration: {error:?}; to retry, run `systemctl restart keelson-config` on it"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// The overrides are comments, so that the output remains a valid file.
+    fn print(&self) -> Result<()> {
+        let stored = &self.current;
+        let reports = block_on(NodeReport::list(&self.api))??.into_iter();
+        let mut overrides = BTreeMap::from_iter(reports.map(|(name, report)| (format!("on {name}"), report.overrides)));
+        if let Some(node) = keelson_core::node::this_node() {
+            let mut lines = files::overrides(&node, &local_revision()?.config)?;
+            lines.extend(backup::own_settings().map(|flags| format!("backup: set by `keelson backup enable{flags}`")));
+            lines.extend(manifests::has_own_files().then(|| format!("manifests: added by {}", manifests::FOLDER)));
+            overrides.insert(format!("on {}", node.name), lines);
+        }
+        overrides.insert(
+            "in ConfigMaps, and included above".into(),
+            diff::lines(stored, &self.live),
+        );
+        print_file(&file::to_yaml(&self.live)?);
+        for (location, lines) in overrides.iter().filter(|(_, lines)| !lines.is_empty()) {
+            output::line(format_args!("# Overridden {location}:"));
+            for line in lines {
+                // A node writes these, and must not add keys to a file that the administrator may apply.
+                output::line(format_args!(
+                    "#   {}",
+                    line.replace(|c: char| !c.is_ascii_graphic(), " ")
+                ));
+            }
+        }
+        if let Some((key, error)) = self.lost.first_key_value() {
+            bail!("the key `{key}` is missing from this output: {error}");
+        }
+        Ok(())
+    }
+
+    async fn print_history(&self) {
+        if self.stored.history.is_empty() {
+            output::line("no change is on record");
+        }
+        let mut previous = None;
+        for entry in &self.stored.history {
+            let mark = if entry.revision == self.stored.current.id {
+                " (current)"
+            } else {
+                ""
+            };
+            output::line(format_args!("revision {}{mark}: {}", entry.number, entry.origin));
+            let config = entry.load(&self.api).await;
+            let lines = match (&previous, &config) {
+                (_, Err(error)) => vec![format!("{error:#}")],
+                (Some(old), Ok(new)) => diff::lines(old, new),
+                (None, Ok(_)) => Vec::new(),
+            };
+            lines.iter().for_each(|line| output::line(format_args!("  {line}")));
+            previous = config.ok();
+        }
+        if self.stored.next.is_some() {
+            output::line("a further change is unfinished");
+        }
+    }
+
+    fn earlier_file(&self, number: Option<usize>) -> Result<String> {
+        let mut history = self.stored.history.iter();
+        let entry = match number {
+            Some(number) => history.find(|entry| entry.number == number),
+            None if self.stored.next.is_some() => {
+                if let [.., previous, current] = &self.stored.history[..]
+                    && let Some(next) = &self.stored.next
+                    && let Ok(wanted) = block_on(next.sealed.load_into(&self.api, next.config.clone()))?
+                    && block_on(previous.load(&self.api))?.is_ok_and(|config| config == wanted)
+                {
+                    bail!(
+                        "a return to revision {} is unfinished; give that number to resume it, or {} to undo it",
+                        previous.number,
+                        current.number
+                    );
+                }
+                return file::to_yaml(&self.current);
+            }
+            None => history.nth_back(1),
+        };
+        let entry = entry.context("no such revision; see `keelson config history`")?;
+        file::to_yaml(&block_on(entry.load(&self.api))??)
+    }
+
+    fn apply(self, file: ConfigFile, workloads: &WorkloadsFlag, lease: &RolloutLease) -> Result<()> {
+        let (new, changes) = self.compare(file)?;
+        print_changes(&changes);
+        if changes.is_empty() {
+            return block_on(self.check_reports())?;
+        }
+        let has_new_backup = new.backup.is_some() && new.backup != self.current.backup;
+        let ends_backups = new.backup.is_none() && self.stored.current.sealed.backup.is_set();
+        let has_new_manifests = new.manifests != self.current.manifests;
+        backup::configured::check_change(&self.current, &new)?;
+        agent::enable()?;
+        let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
+        block_on(async {
+            Rollout::new(&self.api, self.stored, workloads)
+                .await?
+                .run(new, lease)
+                .await
+        })??;
+        if has_new_address {
+            // The agents do the same, but this node's admin kubeconfig should work when the command returns.
+            sync_node_list(&mut node_list()?)??;
+        }
+        if has_new_manifests {
+            manifests::apply_configured()?;
+        }
+        if has_new_backup {
+            backup::configured::start().context("correct the new backup settings, or run `keelson config rollback`")?;
+        } else if ends_backups {
+            backup::configured::stop()?;
+        }
+        Ok(())
+    }
+
+    fn summary(&self, file: &Path) -> Result<ClusterSummary> {
+        let nodes = block_on(nodes::list(&self.api))??;
+        let servers = block_on(nodes::server_problems(&self.api, &nodes))?;
+        Ok(ClusterSummary {
+            nodes: nodes.into_iter().map(|node| (node.name, node.is_ready)).collect(),
+            changes: self.compare(ConfigFile::read(file)?)?.1,
+            server_problem: nodes::check_quorum(&servers, &[]).err().map(|error| error.to_string()),
+            servers,
+        })
+    }
+}

@@ -1,0 +1,25 @@
+//! The commands of `keelson` that set up a node, and operate a cluster. One module per command: its flags, its steps and
+//! its output.
+
+pub mod backup;
+pub mod check;
+pub mod config;
+pub mod console;
+pub mod fencing;
+pub mod ingress;
+pub mod init_config;
+pub mod kubectl;
+pub mod manifests;
+pub mod member;
+pub mod pki;
+mod reboot;
+pub mod reset;
+mod rotate_ca;
+pub mod setup;
+pub mod status;
+pub mod support;
+pub mod token;
+pub mod user;
+pub mod virtual_address;
+pub mod volume;
+pub mod why;

@@ -1,0 +1,449 @@
+//! The command lines of `keelson init`, `keelson node` and `keelson join`.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use keelson_core::cluster::token::JoinToken;
+use keelson_core::cluster::{nodes, removal};
+use keelson_core::node::bundle::{JoinBundle, NodeDescription};
+use keelson_core::node::host_state::{HostState, InitMode};
+use keelson_core::node::maintenance::{self, Urgency};
+use keelson_core::node::node_list::NodeList;
+use keelson_core::node::node_list::{sync_node_list, sync_node_list_or_warn};
+use keelson_core::node::token_join::JoiningNode;
+use keelson_core::node::units::PausedUnit;
+use keelson_core::node::{
+    CLUSTER_DIR, agent, bootstrap, files, gateway, install, node_volumes, overlap, preflight, renewal, units,
+};
+use keelson_core::pki::node_name;
+use keelson_core::system::block_on;
+use keelson_core::system::output;
+use time::OffsetDateTime;
+
+use super::backup::{configured, record};
+use super::member::MembershipClient;
+use super::{init_config, token, virtual_address};
+
+const OLD_ADDRESS_WARNING: &str = "still uses this node's old address";
+const TWO_CONTROL_PLANES_WARNING: &str =
+    "with two control plane nodes, the cluster loses quorum if either one fails; add a third";
+
+/// Create a new cluster with this host as its first control plane node.
+#[derive(clap::Args)]
+pub struct InitArguments {
+    /// Node name of this host [default: the hostname].
+    #[arg(long, value_parser = node_name)]
+    name: Option<String>,
+    /// Address at which other nodes reach this host [default: the source address of the default route].
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// Virtual IP for the API: an unused address on the same network, held by a ready control plane node.
+    #[arg(long, value_name = "IP")]
+    virtual_address: Option<IpAddr>,
+    /// Do not run the gateway (Ingress and Gateway API) on this node.
+    #[arg(long)]
+    without_gateway: bool,
+    /// If this node's cluster has lost all its data, create an empty one with the same keys.
+    #[arg(long)]
+    allow_empty: bool,
+    /// Create no join tokens. Used by `keelson apply`.
+    #[arg(long, hide = true)]
+    without_tokens: bool,
+    #[command(flatten)]
+    config: init_config::ConfigFlags,
+}
+
+/// Join this host to a cluster, with a join token or a bundle from `keelson node add`.
+#[derive(clap::Args)]
+pub struct JoinArguments {
+    /// With a token, the address of an API server. Otherwise a bundle file, which contains private keys and should be
+    /// deleted afterwards.
+    #[arg(value_name = "SERVER|FILE")]
+    from: PathBuf,
+    /// Join token, from `keelson token create` on a control plane node. Prefer --token-file: other users of this host
+    /// can read command lines.
+    #[arg(long, requires = "ca", group = "token_source")]
+    token: Option<JoinToken>,
+    /// File containing the join token, or - for standard input.
+    #[arg(long, value_name = "FILE", requires = "ca", group = "token_source")]
+    token_file: Option<PathBuf>,
+    /// Fingerprint of the cluster's CA, as printed with the token.
+    #[arg(long, value_name = "sha256:...", requires = "token_source")]
+    ca: Option<String>,
+    /// Join as a control plane node.
+    #[arg(long, requires = "token_source")]
+    control_plane: bool,
+    /// Node name of this host [default: the hostname].
+    #[arg(long, value_parser = node_name, requires = "token_source")]
+    name: Option<String>,
+    /// Address at which other nodes reach this host [default: the source address used to reach the server].
+    #[arg(long, value_name = "IP", requires = "token_source")]
+    address: Option<IpAddr>,
+    /// Do not run the gateway (Ingress and Gateway API) on this node.
+    #[arg(long)]
+    without_gateway: bool,
+}
+
+/// Add, reboot and remove nodes. Run on a control plane node.
+#[derive(clap::Subcommand)]
+pub enum NodeCommand {
+    /// Issue credentials for a new node and write the bundle it joins with.
+    Add {
+        /// Name of the node.
+        #[arg(value_parser = node_name)]
+        name: String,
+        /// Address at which other nodes reach it.
+        #[arg(long, value_name = "IP")]
+        address: IpAddr,
+        /// Make it a control plane node.
+        #[arg(long)]
+        control_plane: bool,
+        /// File to write the bundle to.
+        #[arg(long, value_name = "FILE")]
+        output: PathBuf,
+    },
+    /// Drain, reboot and uncordon nodes, one at a time, over SSH. Also runs on a workstation.
+    Reboot(super::reboot::RebootArguments),
+    /// Drain a node and remove it from the cluster. It cannot rejoin by itself.
+    Remove {
+        /// Name of the node.
+        #[arg(value_parser = node_name)]
+        name: String,
+        /// For a lost host: do not wait for its pods to be evicted. Implies --abandon-volumes.
+        #[arg(long)]
+        force: bool,
+        /// Continue even if it has volumes that no other node can use.
+        #[arg(long)]
+        abandon_volumes: bool,
+        /// First move its volumes of the default StorageClass to this node, one pod at a time.
+        #[arg(long, value_name = "NODE", value_parser = node_name, conflicts_with = "force")]
+        move_volumes_to: Option<String>,
+        /// List those volumes and change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        /// How long to wait for its pods to be evicted.
+        #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = duration)]
+        timeout: Duration,
+    },
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    times::duration::parse(text).ok_or_else(|| times::duration::expected(text))
+}
+
+pub fn init(arguments: &InitArguments) -> Result<()> {
+    preflight::check(true)?;
+    let (revision, wanted) = arguments.config.revision()?;
+    configured::check_destination(&wanted)?;
+    let (name, address) = init_config::identity(arguments.name.clone(), arguments.address, &wanted)?;
+    preflight::check_address(address)?;
+    overlap::check(&wanted, Some(address))?;
+    let virtual_address = arguments.virtual_address.or(wanted.api.virtual_address);
+    ensure!(
+        wanted
+            .api
+            .virtual_address
+            .is_none_or(|own| Some(own) == virtual_address),
+        "--virtual-address differs from api.virtualAddress; give only one of them"
+    );
+    ensure!(
+        virtual_address.is_none() || wanted.components.service_proxy,
+        "--virtual-address needs components.serviceProxy"
+    );
+    ensure!(
+        virtual_address != Some(address),
+        "{address} is this host's address; the virtual IP must not belong to any node"
+    );
+    let cluster = Path::new(CLUSTER_DIR);
+    let mut node_list = NodeList::load(cluster)?;
+    match node_list.local_node() {
+        Some(own) => ensure!(
+            own.name == name,
+            "this host is already set up as node {}; to reconfigure it, run `keelson init --name {}`",
+            own.name,
+            own.name
+        ),
+        None => {
+            let found = HostState::read(Path::new("/"));
+            if let InitMode::TakeOver(machine) = found.init_mode(&name, address)? {
+                let keys = Path::new(install::CONFIG_DIR).join("pki");
+                node_list.take_over(&keys, machine, OffsetDateTime::now_utc())?;
+                output::line(format_args!(
+                    "reusing the existing cluster's keys in {}; its other nodes must be added again",
+                    keys.display()
+                ));
+            }
+        }
+    }
+    // On a repeated init the API server may be down, and other nodes may have joined since.
+    let _ = sync_node_list(&mut node_list)?;
+    // An unmounted disk looks like lost data, and workers that reach an empty cluster stop their pods.
+    let may_create = arguments.allow_empty || init_config::is_new_cluster() || !bootstrap::is_data_missing();
+    ensure!(
+        may_create || node_list.count_control_planes() > 1,
+        "this node's cluster has no data in /var/lib/kube-apiserver; mount its disk, or run `keelson restore`; to continue with an empty cluster, add --allow-empty"
+    );
+    let has_moved = node_list.local_node().is_some_and(|own| own.address != address);
+    if virtual_address.is_some() {
+        node_list.set_virtual_address(virtual_address)?;
+    }
+    init_config::begin(&wanted)?;
+    node_list.configure(&wanted)?;
+    let bundle = JoinBundle {
+        revision,
+        ..node_list.add(&name, address, true)?
+    };
+    let start = || install_bundle(&bundle, arguments.without_gateway);
+    let _agent = if may_create {
+        bootstrap::permit_during(start)?
+    } else {
+        output::line("/var/lib/kube-apiserver has no data; waiting to copy it from the other control plane nodes");
+        start()?
+    };
+    if let Some(revision) = &bundle.revision {
+        block_on(init_config::finish(&node_list.api()?, revision, &wanted))??;
+    }
+    // Before the agent starts, which follows the cluster's virtual IP.
+    if let Some(address) = virtual_address {
+        virtual_address::publish(&node_list, address)?;
+    }
+    agent::enable()?;
+    if wanted.backup.is_some()
+        && let Err(error) = configured::start()
+    {
+        output::line(format_args!("warning: {error:#}"));
+    }
+    if has_moved {
+        let _ = sync_node_list(&mut node_list)?;
+    }
+    // Otherwise, the nodes learn the new address from another API server.
+    if has_moved && node_list.count_control_planes() == 1 {
+        for machine in node_list.others() {
+            output::line(format_args!(
+                "{}: {OLD_ADDRESS_WARNING}; run {}",
+                machine.name,
+                rejoin_commands(machine)
+            ));
+        }
+        for name in node_list.unlisted_nodes() {
+            output::line(format_args!(
+                "{name}: {OLD_ADDRESS_WARNING}; run one of the join commands below on that node"
+            ));
+        }
+    }
+    output::note(format_args!(
+        "export KUBECONFIG={}",
+        cluster.join("pki/admin.kubeconfig").display()
+    ));
+    if !arguments.without_tokens
+        && let Err(error) = token::print_join_commands(&node_list)
+    {
+        output::line(format_args!(
+            "cannot create a join token ({error:#}); retry with `keelson token create`"
+        ));
+    }
+    Ok(())
+}
+
+pub fn join(arguments: JoinArguments) -> Result<()> {
+    if let Some(token) = &arguments.token {
+        return token.restart_without_argument();
+    }
+    let token = arguments.token_file.as_deref().map(JoinToken::read).transpose()?;
+    let (Some(token), Some(authority)) = (&token, &arguments.ca) else {
+        let file = &arguments.from;
+        ensure!(
+            file.exists(),
+            "{}: no such file; to join through an API server, also pass --token and --ca as printed by `keelson token create`",
+            file.display()
+        );
+        let bundle = JoinBundle::read(file)?;
+        preflight::check(bundle.machine.raft_id.is_some())?;
+        if let Some(revision) = &bundle.revision {
+            overlap::check(&revision.config, Some(bundle.machine.address))?;
+        }
+        let _agent = install_bundle(&bundle, arguments.without_gateway)?;
+        return agent::enable();
+    };
+    preflight::check(arguments.control_plane)?;
+    let newcomer = JoiningNode {
+        server: &arguments.from.to_string_lossy(),
+        token,
+        authority,
+        name: arguments.name,
+        address: arguments.address,
+        control_plane: arguments.control_plane,
+    };
+    let bundle = block_on(newcomer.join())??;
+    let _agent = install_bundle(&bundle, arguments.without_gateway)?;
+    agent::enable()?;
+    if bundle.machine.raft_peers.len() == 1 {
+        output::note(TWO_CONTROL_PLANES_WARNING);
+    }
+    Ok(())
+}
+
+/// Fails on a host that is not a control plane node.
+pub(super) fn load_node_list() -> Result<NodeList> {
+    let list = NodeList::load(Path::new(CLUSTER_DIR))?;
+    ensure!(
+        !list.is_empty(),
+        HostState::read(Path::new("/")).not_control_plane_message()
+    );
+    Ok(list)
+}
+
+pub fn node(command: &NodeCommand) -> Result<()> {
+    match command {
+        NodeCommand::Reboot(arguments) => super::reboot::run(arguments),
+        NodeCommand::Add {
+            name,
+            address,
+            control_plane,
+            output,
+        } => {
+            let mut node_list = load_node_list()?;
+            sync_node_list_or_warn(&mut node_list)?;
+            add(&mut node_list, name, *address, *control_plane, output)
+        }
+        NodeCommand::Remove {
+            name,
+            force,
+            abandon_volumes,
+            move_volumes_to,
+            dry_run,
+            timeout,
+        } => {
+            let mut node_list = load_node_list()?;
+            let is_own = node_list.local_node().is_some_and(|own| own.name == *name);
+            ensure!(
+                !is_own,
+                "{name} is this node; use `keelson reset` to remove it from the cluster"
+            );
+            let api = node_list.api()?;
+            let may_abandon = *abandon_volumes || *force;
+            if let Some(target) = move_volumes_to {
+                block_on(node_volumes::move_away(&api, name, target, may_abandon, *dry_run))??;
+            } else {
+                block_on(node_volumes::check_removal(&api, name, may_abandon))??;
+            }
+            if *dry_run {
+                return block_on(removal::ensure_known(&api, name))?;
+            }
+            remove(&mut node_list, name, *force, *timeout)
+        }
+    }
+}
+
+fn add(node_list: &mut NodeList, name: &str, address: IpAddr, control_plane: bool, output: &Path) -> Result<()> {
+    let bundle = JoinBundle {
+        revision: files::applied()?,
+        ..node_list.add(name, address, control_plane)?
+    };
+    bundle.write(output)?;
+    // The node may have been removed earlier. If the cluster is unreachable, it cannot have been removed recently
+    // either.
+    let _ = block_on(async { removal::unblock_registration(&node_list.api()?, name).await })?;
+    // If this node's data were lost, its API server would have to query the new one before bootstrapping.
+    if control_plane {
+        install::refresh(node_list.refresh()?)?;
+    }
+    output::line(format_args!(
+        "wrote {}; copy it to {name}, run `keelson join` with it there, then delete it",
+        output.display()
+    ));
+    if control_plane && node_list.count_control_planes() == 2 {
+        output::note(TWO_CONTROL_PLANES_WARNING);
+    }
+    Ok(())
+}
+
+fn remove(node_list: &mut NodeList, name: &str, forced: bool, timeout: Duration) -> Result<()> {
+    let cluster_nodes = block_on(async { nodes::list(&node_list.api()?).await })??;
+    let server = cluster_nodes
+        .iter()
+        .find(|machine| machine.name == name && machine.control_plane);
+    let was_node = block_on(async { removal::remove(&node_list.api()?, name, forced, timeout).await })??;
+    if let Some(server) = server {
+        node_list.merge_cluster_nodes(&cluster_nodes);
+        let servers = MembershipClient::at(node_list.servers())?;
+        block_on(servers.remove_at(&server.server()))??;
+    }
+    let was_listed = node_list.remove(name)?;
+    ensure!(was_node || was_listed, "node {name} not found; see `kubectl get nodes`");
+    output::line(format_args!(
+        "removed {name} from the cluster; run `keelson reset` on it to clean up"
+    ));
+    let record = block_on(async { record::read(&node_list.api()?).await })?;
+    if matches!(record, Ok(Some(record)) if record.machine == name) && !configured::is_set() {
+        output::line(format_args!(
+            "{name} was taking the cluster's daily backups; to continue them, set `backup` in the cluster configuration, or run `keelson backup enable` here with the same options"
+        ));
+    }
+    Ok(())
+}
+
+/// Renews this node's certificates and has its daemons load them. Returns false if `directory` is not the PKI of a cluster
+/// of real hosts; `None` means this node's own.
+pub(crate) fn renew(directory: Option<&Path>) -> Result<bool> {
+    let cluster = Path::new(CLUSTER_DIR);
+    let mut node_list = NodeList::load(cluster)?;
+    let found = HostState::read(Path::new("/"));
+    if let (true, None, Some(machine)) = (node_list.is_empty(), directory, found.machine) {
+        if !found.has_authority {
+            block_on(renewal::renew_node())??;
+            keelson_core::node::api_servers::update(&machine)?;
+            output::line("renewed this node's certificates; its daemons reload them automatically");
+            return Ok(true);
+        }
+        let pki = Path::new(install::CONFIG_DIR).join("pki");
+        node_list = renewal::load_or_create_node_list(machine, &pki, OffsetDateTime::now_utc(), None)?;
+    }
+    if node_list.is_empty() || directory.is_some_and(|directory| directory != cluster.join("pki")) {
+        return Ok(false);
+    }
+    let _lease = maintenance::begin("pki renew", Urgency::Requested, maintenance::LEASE_TIMEOUT)?;
+    install::install_credentials(&node_list.renew(OffsetDateTime::now_utc())?)?;
+    output::line("renewed all certificates; restarting the daemons that use them");
+    units::restart_control_plane()?;
+    gateway::reload_credentials(&Path::new(install::CONFIG_DIR).join("pki"));
+    for machine in node_list.others() {
+        output::line(format_args!(
+            "{}: keeps its old certificates until it renews them automatically, or until you run `keelson pki renew` on it",
+            machine.name
+        ));
+    }
+    Ok(true)
+}
+
+/// The commands that give a node an updated bundle.
+fn rejoin_commands(machine: &NodeDescription) -> String {
+    let (name, address) = (&machine.name, machine.address);
+    let role = if machine.raft_id.is_some() {
+        " --control-plane"
+    } else {
+        ""
+    };
+    format!(
+        "`keelson node add {name} --address {address}{role} --output {name}.tar` here, then `keelson join {name}.tar` on that node"
+    )
+}
+
+pub(super) fn install_bundle(bundle: &JoinBundle, without_gateway: bool) -> Result<PausedUnit> {
+    let is_off = bundle
+        .revision
+        .as_ref()
+        .is_some_and(|revision| !revision.config.components.gateway);
+    if is_off && without_gateway {
+        files::remember_no_gateway(true)?;
+    }
+    let gateway = gateway::GatewayAction::detect(without_gateway || is_off);
+    let agent = block_on(install::install(bundle, gateway))??;
+    if bundle.machine.raft_id.is_some() {
+        super::manifests::enable()?;
+    }
+    output::note(format_args!("{} is running", bundle.machine.name));
+    Ok(agent)
+}

@@ -1,0 +1,132 @@
+//! Claims and their local volumes, as the API has them.
+
+use std::fmt;
+
+use anyhow::{Context, Result, ensure};
+use keelson_core::cluster::api::ApiClient;
+use keelson_core::cluster::workloads::claim_names;
+use local_volumes::{JsonAnnotation, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
+use serde_json::{Value, json};
+use volume_backup::RepositoryPath;
+
+pub(super) const VOLUMES: &str = "/api/v1/persistentvolumes";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ClaimName {
+    pub namespace: String,
+    pub name: String,
+}
+
+impl ClaimName {
+    /// `NAMESPACE/NAME`, or `NAME` in `default_namespace`.
+    pub(super) fn parse(text: &str, default_namespace: &str) -> Result<Self> {
+        let (namespace, name) = text.split_once('/').unwrap_or((default_namespace, text));
+        ensure!(
+            RepositoryPath::is_segment(namespace) && RepositoryPath::is_segment(name),
+            "{text:?} is not the name of a PersistentVolumeClaim; expected NAMESPACE/NAME or NAME"
+        );
+        Ok(Self {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        })
+    }
+
+    pub(super) fn collection(&self) -> String {
+        format!("/api/v1/namespaces/{}/persistentvolumeclaims", self.namespace)
+    }
+
+    /// Null if the claim does not exist.
+    pub(super) async fn get(&self, api: &ApiClient) -> Result<Value> {
+        api.get_optional(&format!("{}/{}", self.collection(), self.name)).await
+    }
+
+    /// The pods that use the claim and have not terminated.
+    pub(super) async fn pods(&self, api: &ApiClient) -> Result<Vec<Value>> {
+        let mut pods = api
+            .list(&format!("/api/v1/namespaces/{}/pods", self.namespace), "")
+            .await?;
+        pods.retain(|pod| {
+            let has_terminated = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+            !has_terminated && claim_names(pod).contains(&self.name)
+        });
+        Ok(pods)
+    }
+}
+
+impl fmt::Display for ClaimName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// A PersistentVolume of the built-in provisioner that has a claim.
+#[derive(Clone, Debug)]
+pub(super) struct LocalVolume {
+    pub object: Value,
+    pub name: String,
+    pub node: String,
+    pub repository: RepositoryPath,
+}
+
+impl LocalVolume {
+    pub(super) fn from_object(object: Value) -> Option<Self> {
+        let metadata = &object["metadata"];
+        if metadata["annotations"][PROVISIONED_BY] != PROVISIONER {
+            return None;
+        }
+        let claim = |field: &str| object["spec"]["claimRef"][field].as_str();
+        Some(Self {
+            name: metadata["name"].as_str()?.to_owned(),
+            node: metadata["labels"][NODE_LABEL].as_str()?.to_owned(),
+            repository: RepositoryPath::new(claim("namespace")?, claim("name")?, claim("uid")?)?,
+            object,
+        })
+    }
+
+    pub(super) async fn list(api: &ApiClient) -> Result<Vec<Self>> {
+        let volumes = api.list(VOLUMES, NODE_LABEL).await?;
+        Ok(volumes.into_iter().filter_map(Self::from_object).collect())
+    }
+
+    pub(super) async fn of_claim(api: &ApiClient, name: &ClaimName) -> Result<Self> {
+        let claim = name.get(api).await?;
+        ensure!(!claim.is_null(), "the PersistentVolumeClaim {name} does not exist");
+        let volume_name = claim["spec"]["volumeName"]
+            .as_str()
+            .filter(|name| RepositoryPath::is_segment(name));
+        let volume_name = volume_name.with_context(|| format!("the PersistentVolumeClaim {name} has no volume yet"))?;
+        let volume = api.get_optional(&format!("{VOLUMES}/{volume_name}")).await?;
+        // A tenant can name any volume in a claim, so only the volume's side proves the binding.
+        let volume = Self::from_object(volume).filter(|volume| claim["metadata"]["uid"] == *volume.repository.uid);
+        volume.with_context(|| format!("the PersistentVolumeClaim {name} is not bound to a volume of {PROVISIONER}"))
+    }
+
+    pub(super) async fn reload(&self, api: &ApiClient) -> Result<Self> {
+        let volume = Self::from_object(api.get(&self.path()).await?);
+        volume.with_context(|| format!("the PersistentVolume {} has lost its claim", self.name))
+    }
+
+    pub(super) fn path(&self) -> String {
+        format!("{VOLUMES}/{}", self.name)
+    }
+
+    pub(super) fn claim(&self) -> ClaimName {
+        ClaimName {
+            namespace: self.repository.namespace.clone(),
+            name: self.repository.claim.clone(),
+        }
+    }
+
+    pub(super) fn is_bound(&self) -> bool {
+        self.object["status"]["phase"] == "Bound"
+    }
+
+    pub(super) fn annotation<A: JsonAnnotation>(&self) -> Option<A> {
+        A::from_object(&self.object)
+    }
+
+    pub(super) async fn annotate(&self, api: &ApiClient, key: &str, value: &str) -> Result<()> {
+        let patch = json!({"metadata": {"uid": self.object["metadata"]["uid"], "annotations": {key: value}}});
+        api.patch(&self.path(), &patch).await.map(drop)
+    }
+}

@@ -1,0 +1,38 @@
+//! Sizes, ages and progress for people to read.
+
+use jiff::Timestamp;
+use keelson_core::system::output;
+use local_volumes::Progress;
+
+pub(super) fn size(bytes: u64) -> String {
+    let mut number = bytes as f64;
+    let mut unit = "B";
+    for larger in ["KiB", "MiB", "GiB", "TiB", "PiB"] {
+        if number >= 1024.0 {
+            number /= 1024.0;
+            unit = larger;
+        }
+    }
+    let decimals = usize::from(number < 100.0 && unit != "B");
+    format!("{number:.decimals$} {unit}")
+}
+
+pub(super) fn age(time: Timestamp, now: Timestamp) -> String {
+    let seconds = now.duration_since(time).as_secs();
+    if seconds < -60 {
+        return "in the future".to_owned();
+    }
+    format!("{} old", output::time_span(seconds.max(0)))
+}
+
+pub(super) fn progress(progress: Progress) -> String {
+    if progress.total_bytes == 0 {
+        return "preparing".to_owned();
+    }
+    format!("{} of {}", size(progress.done_bytes), size(progress.total_bytes))
+}
+
+/// Text that a node wrote.
+pub(super) fn untrusted(text: &str) -> String {
+    output::single_line(text).chars().take(1000).collect()
+}

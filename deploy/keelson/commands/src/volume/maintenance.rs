@@ -1,0 +1,217 @@
+//! The daily work on the repositories: verification, and the removal of old backups. It runs on the control plane node
+//! that takes the cluster's backups, so that the other nodes need no permission to delete.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use jiff::Timestamp;
+use keelson_core::cluster::api::ApiClient;
+use keelson_core::cluster::volume_backups::{self, VolumeBackupAccess};
+use keelson_core::config::ClusterConfig;
+use keelson_core::config::volume_backup::Retention;
+use keelson_core::system::{block_on, output};
+use local_volumes::backup::{BackupStatus, Verification};
+use local_volumes::restore::RestoreRequest;
+use serde_json::json;
+use volume_backup::{RepositoryPath, Restic, ResticError, TRANSFER_STALL_LIMIT};
+
+use super::claims::LocalVolume;
+use super::repositories::Repositories;
+use super::retention;
+use super::verify::{self, Depth};
+
+/// After this time, the remaining repositories wait for the next day, on which they come first.
+const TIME_BUDGET: Duration = Duration::from_secs(8 * 3600);
+/// For the repositories in which a backup is running.
+const LOCK_RETRY_DELAYS: [Duration; 3] = [
+    Duration::from_secs(20),
+    Duration::from_secs(120),
+    Duration::from_secs(900),
+];
+/// Keeps a command line short.
+const MAX_FORGOTTEN_PER_CALL: usize = 1000;
+const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
+/// For each repository without a claim, by UID, when that was first seen.
+const DELETED_CLAIMS: &str = "keelson-deleted-claims";
+
+/// `config` has its sealed keys.
+pub fn run(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
+    let Some((settings, destination)) = config.volume_backups().zip(config.volume_backup_destination()) else {
+        return Ok(());
+    };
+    let repositories = Repositories::new(VolumeBackupAccess {
+        destination,
+        ..block_on(volume_backups::read(api))??
+    });
+    repositories.check_can_unlock()?;
+    let s3 = config.backup.as_ref().and_then(|backup| backup.s3_config.as_ref());
+    let maintenance = Maintenance {
+        api,
+        retention: Some(settings.retention()).filter(|_| !s3.is_some_and(|s3| s3.keep_all)),
+        // Before the volumes, so that the repository of a new claim is not taken for that of a deleted one.
+        paths: repositories.all()?,
+        volumes: block_on(LocalVolume::list(api))??,
+        repositories,
+    };
+    let maintained = maintenance.maintain_volumes();
+    maintenance.remove_abandoned().and(maintained)
+}
+
+struct Maintenance<'a> {
+    api: &'a ApiClient,
+    repositories: Repositories,
+    /// `None` if nothing may be deleted.
+    retention: Option<Retention>,
+    paths: Vec<RepositoryPath>,
+    volumes: Vec<LocalVolume>,
+}
+
+impl Maintenance<'_> {
+    fn maintain_volumes(&self) -> Result<()> {
+        let start = Instant::now();
+        let should_have_backups = |volume: &&LocalVolume| {
+            let last_good = volume.annotation::<BackupStatus>().and_then(|status| status.last_good);
+            let url = self.repositories.url(&volume.repository);
+            self.paths.contains(&volume.repository) || last_good.is_some_and(|backup| backup.repository == url)
+        };
+        let mut waiting = Vec::from_iter(self.volumes.iter().filter(should_have_backups));
+        waiting.sort_by_cached_key(|volume| volume.annotation::<Verification>().map(|last| last.time));
+        let mut failures = Vec::new();
+        for delay in [Duration::ZERO].into_iter().chain(LOCK_RETRY_DELAYS) {
+            if waiting.is_empty() || start.elapsed() > TIME_BUDGET {
+                break;
+            }
+            std::thread::sleep(delay);
+            waiting.retain(|volume| {
+                if start.elapsed() > TIME_BUDGET {
+                    return true;
+                }
+                let Err(error) = self.maintain(volume) else {
+                    return false;
+                };
+                output::line(format_args!("{}: {error:#}", volume.claim()));
+                let is_locked = matches!(error.downcast_ref(), Some(ResticError::Locked(_)));
+                failures.extend((!is_locked).then(|| format!("{}: {error:#}", volume.claim())));
+                is_locked
+            });
+        }
+        for volume in waiting {
+            output::line(format_args!("{}: left for the next run", volume.claim()));
+        }
+        match failures.first() {
+            Some(first) => bail!("cannot maintain the backups of {} volume(s); {first}", failures.len()),
+            None => Ok(()),
+        }
+    }
+
+    /// A failed verification is no error here, because it is reported on the volume.
+    fn maintain(&self, volume: &LocalVolume) -> Result<()> {
+        let repository = self.repositories.open(&volume.repository)?;
+        // Otherwise, tomorrow's part of the data would clear the error.
+        let has_failed = volume
+            .annotation::<Verification>()
+            .is_some_and(|last| last.error.is_some());
+        let depth = if has_failed { Depth::AllData } else { Depth::Daily };
+        let damage = match verify::check(&repository.restic, depth) {
+            Err(error @ (ResticError::Locked(_) | ResticError::NotInstalled | ResticError::Io(_))) => {
+                return Err(error.into());
+            }
+            outcome => outcome.err(),
+        };
+        match verify::record(self.api, volume, damage.as_ref()) {
+            Err(error) if keelson_core::cluster::api::is_not_found(&error) => (),
+            recorded => recorded?,
+        }
+        if let Some(error) = damage {
+            output::line(format_args!("{}: verification failed: {error}", volume.claim()));
+            return Ok(());
+        }
+        let deleted = match self.retention {
+            Some(retention) => self.delete_expired(&repository.restic, &volume.repository, retention)?,
+            None => 0,
+        };
+        output::line(format_args!(
+            "{}: verified, {deleted} old backup(s) deleted",
+            volume.claim()
+        ));
+        Ok(())
+    }
+
+    fn delete_expired(&self, restic: &Restic, path: &RepositoryPath, retention: Retention) -> Result<usize> {
+        let snapshots = restic.snapshots()?;
+        let expired = retention::expired(&snapshots, retention, Timestamp::now());
+        if expired.is_empty() || self.is_being_restored(path)? {
+            return Ok(0);
+        }
+        for batch in expired.chunks(MAX_FORGOTTEN_PER_CALL) {
+            let mut arguments = vec!["forget", "--quiet"];
+            arguments.extend(batch.iter().map(|snapshot| snapshot.id.as_str()));
+            restic.without_stale_locks(|| restic.output(&arguments, TRANSFER_STALL_LIMIT))?;
+        }
+        restic.without_stale_locks(|| restic.output(&["prune", "--quiet"], TRANSFER_STALL_LIMIT))?;
+        Ok(expired.len())
+    }
+
+    /// A restore takes no lock.
+    fn is_being_restored(&self, path: &RepositoryPath) -> Result<bool> {
+        let volumes = block_on(LocalVolume::list(self.api))??;
+        let mut requests = volumes
+            .iter()
+            .filter_map(|volume| RestoreRequest::pending_in_object(&volume.object));
+        Ok(requests.any(|request| request.repository == path.to_string()))
+    }
+
+    /// Deletes the repositories whose claims have been gone for the retention period.
+    fn remove_abandoned(&self) -> Result<()> {
+        let Some(retention) = self.retention else { return Ok(()) };
+        let stored = block_on(self.api.get_optional(&format!("{CONFIG_MAPS}/{DELETED_CLAIMS}")))??;
+        let stored: BTreeMap<String, String> = serde_json::from_value(stored["data"].clone()).unwrap_or_default();
+        let in_use = self.claim_uids()?;
+        let now = Timestamp::now();
+        let mut deleted_since = BTreeMap::new();
+        let mut outcome = Ok(());
+        for path in self.paths.iter().filter(|path| !in_use.contains(&path.uid)) {
+            let since = stored.get(&path.uid).and_then(|time| time.parse::<Timestamp>().ok());
+            if since.is_none() {
+                output::line(format_args!(
+                    "{path}: the claim is gone, so its backups will be deleted after backup.volumes.keepFor"
+                ));
+            }
+            let since = since.unwrap_or(now);
+            let age = now.duration_since(since);
+            if age.is_positive() && age.unsigned_abs() > retention.daily {
+                let removed = self.remove_if_ours(path);
+                outcome = outcome.and(removed.with_context(|| format!("cannot delete the backups in {path}")));
+            }
+            deleted_since.insert(path.uid.clone(), format!("{since:.0}"));
+        }
+        if deleted_since != stored {
+            let mut data = BTreeMap::from_iter(stored.keys().map(|uid| (uid, None)));
+            data.extend(deleted_since.iter().map(|(uid, since)| (uid, Some(since))));
+            block_on(self.api.upsert(CONFIG_MAPS, DELETED_CLAIMS, json!({"data": data})))??;
+        }
+        outcome
+    }
+
+    /// Of the claims that exist, even without their volumes, and of those whose volumes are retained.
+    fn claim_uids(&self) -> Result<BTreeSet<String>> {
+        let claims = block_on(self.api.list("/api/v1/persistentvolumeclaims", ""))??;
+        let of_claims = claims.iter().filter_map(|claim| claim["metadata"]["uid"].as_str());
+        let of_volumes = self.volumes.iter().map(|volume| volume.repository.uid.as_str());
+        Ok(of_claims.chain(of_volumes).map(String::from).collect())
+    }
+
+    fn remove_if_ours(&self, path: &RepositoryPath) -> Result<()> {
+        match self.repositories.open(path)?.restic.probe() {
+            // An earlier cluster may have used the same location.
+            Err(ResticError::WrongPassword | ResticError::NoRepository) => return Ok(()),
+            probed => probed?,
+        }
+        if !self.is_being_restored(path)? {
+            output::line(format_args!("{path}: deleting the backups of this deleted claim"));
+            self.repositories.delete(path)?;
+        }
+        Ok(())
+    }
+}

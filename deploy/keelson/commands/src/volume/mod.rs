@@ -1,0 +1,63 @@
+//! `keelson volume`: persistent volumes and their data.
+
+mod backup;
+mod claims;
+mod format;
+pub(super) mod list;
+pub(crate) mod maintenance;
+mod relocate;
+mod repositories;
+mod restore;
+mod retention;
+mod verify;
+
+use anyhow::Result;
+use keelson_core::cluster::kubeconfig::KubeconfigFlags;
+use keelson_core::system::block_on;
+
+pub(crate) use repositories::check_access;
+
+#[derive(clap::Args)]
+pub struct VolumeArguments {
+    #[command(subcommand)]
+    command: VolumeCommand,
+    #[command(flatten)]
+    kubeconfig: KubeconfigFlags,
+}
+
+#[derive(clap::Subcommand)]
+enum VolumeCommand {
+    /// Back up a volume now, and wait for the result.
+    Backup {
+        /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
+        claim: String,
+    },
+    /// List the backups of a claim, or else all claims that have backups, deleted ones included.
+    Backups {
+        /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
+        claim: Option<String>,
+    },
+    /// Restore a claim from a backup, in place or as a new claim, or restore all lost volumes.
+    Restore(restore::RestoreArguments),
+    /// Read all backups of a claim, and check that they are intact.
+    Verify {
+        /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
+        claim: String,
+    },
+    /// List the volumes with their node, usage, last good backup and state.
+    List(list::ListArguments),
+    /// Move a claim's volume to another node, and stop its pods only for the last changes.
+    Move(relocate::MoveArguments),
+}
+
+pub fn run(arguments: &VolumeArguments) -> Result<()> {
+    let api = arguments.kubeconfig.client()?;
+    match &arguments.command {
+        VolumeCommand::Backup { claim } => backup::back_up_now(&api, claim),
+        VolumeCommand::Backups { claim } => backup::list(&api, claim.as_deref()),
+        VolumeCommand::Restore(arguments) => restore::run(&api, arguments),
+        VolumeCommand::Verify { claim } => verify::run(&api, claim),
+        VolumeCommand::List(arguments) => block_on(list::run(&api, arguments))?,
+        VolumeCommand::Move(arguments) => relocate::run(&api, arguments),
+    }
+}

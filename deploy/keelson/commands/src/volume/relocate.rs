@@ -1,0 +1,68 @@
+//! `keelson volume move`.
+
+use anyhow::{Context as _, Result};
+use api::{Object as _, ObjectKey};
+use keelson_core::cluster::api::ApiClient;
+use keelson_core::cluster::volume_move::{self, ClusterObjects, MoveOptions};
+use keelson_core::system::{block_on, output};
+
+use super::claims::ClaimName;
+
+#[derive(clap::Args)]
+pub struct MoveArguments {
+    /// PersistentVolumeClaims, as NAMESPACE/NAME or NAME. The other claims of their pods move with them.
+    #[arg(required = true, value_name = "CLAIM")]
+    claims: Vec<String>,
+    /// The node to move them to.
+    #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
+    to: Option<String>,
+    /// Also evict pods that have no controller. They are not replaced.
+    #[arg(long)]
+    force: bool,
+    /// Check and print what would move, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Start the move and return. Run the command again to follow it.
+    #[arg(long)]
+    no_wait: bool,
+    /// Cancel the move of these claims, and keep their data where it was.
+    #[arg(long, conflicts_with_all = ["to", "force", "dry_run", "no_wait"])]
+    cancel: bool,
+}
+
+pub(super) fn run(api: &ApiClient, arguments: &MoveArguments) -> Result<()> {
+    block_on(async {
+        let objects = ClusterObjects::read(api).await?;
+        let mut volumes = Vec::new();
+        for claim in &arguments.claims {
+            let ClaimName { namespace, name } = ClaimName::parse(claim, &api.namespace)?;
+            let key = ObjectKey::new(namespace, name);
+            let volume = objects.volume_of(&key).with_context(|| {
+                format!("PersistentVolumeClaim {key} does not exist or has no volume; see `kubectl get pvc -A`")
+            })?;
+            volumes.push(volume.name());
+        }
+        let Some(target) = &arguments.to else {
+            return volume_move::cancel(api, &objects, &volumes).await;
+        };
+        let options = MoveOptions {
+            target,
+            evicts_bare_pods: arguments.force,
+        };
+        let planned = volume_move::plan(&objects, &volumes, options)?;
+        if planned.is_empty() {
+            output::line(format_args!("already on {target}"));
+        }
+        for next in &planned {
+            output::line(next);
+            if arguments.dry_run {
+                continue;
+            }
+            let request = volume_move::start(api, next).await?;
+            if !arguments.no_wait {
+                volume_move::follow(api, &request).await?;
+            }
+        }
+        Ok(())
+    })?
+}

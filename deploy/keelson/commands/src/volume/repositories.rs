@@ -1,0 +1,318 @@
+//! The restic repositories in the backup location.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use keelson_core::cluster::api::ApiClient;
+use keelson_core::cluster::volume_backups::{self, VolumeBackupAccess};
+use keelson_core::config::backup::S3Settings;
+use keelson_core::config::{ClusterConfig, HttpProxy};
+use keelson_core::system::{block_on, host, output};
+use tempfile::TempDir;
+use volume_backup::{Destination, RepositoryPath, Restic, ResticError, Snapshot, VolumeDescription};
+
+use super::claims::ClaimName;
+use crate::backup::S3Client;
+
+/// `/tmp` is often in memory.
+const SCRATCH_PARENT: &str = "/var/tmp";
+/// Has the form of a lock's key, in a repository that cannot exist.
+const ABSENT_LOCK: &str = "_/_/_/locks/access-check";
+
+/// A backup that can be restored.
+#[derive(Clone, Debug)]
+pub(super) struct RestorePoint {
+    pub repository: RepositoryPath,
+    pub snapshot: Snapshot,
+    pub volume: VolumeDescription,
+}
+
+pub(super) struct Repositories {
+    access: VolumeBackupAccess,
+}
+
+/// Removes restic's cache when it is dropped.
+pub(super) struct OpenRepository {
+    pub restic: Restic,
+    _scratch: TempDir,
+}
+
+impl Repositories {
+    pub(super) fn new(access: VolumeBackupAccess) -> Self {
+        Self { access }
+    }
+
+    pub(super) fn of_cluster(api: &ApiClient) -> Result<Self> {
+        Ok(Self::new(block_on(volume_backups::read(api))??))
+    }
+
+    pub(super) fn url(&self, path: &RepositoryPath) -> String {
+        self.access.destination.url(path)
+    }
+
+    pub(super) fn open(&self, path: &RepositoryPath) -> Result<OpenRepository> {
+        let parent = std::env::var_os("TMPDIR").unwrap_or(SCRATCH_PARENT.into());
+        let mut builder = tempfile::Builder::new();
+        builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+        let scratch = builder.prefix("keelson-restic-").tempdir_in(parent)?;
+        let password = path.password(&self.access.master_key);
+        Ok(OpenRepository {
+            restic: Restic::new(&self.access.destination, path, &password, scratch.path())?,
+            _scratch: scratch,
+        })
+    }
+
+    /// Call this before taking an exclusive lock. One that stays would end the repository's backups.
+    pub(super) fn check_can_unlock(&self) -> Result<()> {
+        check_can_unlock(&self.access.destination)
+    }
+
+    pub(super) fn all(&self) -> Result<Vec<RepositoryPath>> {
+        let mut paths = Vec::new();
+        for namespace in self.subdirectories("")? {
+            for name in self.subdirectories(&format!("{namespace}/"))? {
+                let namespace = namespace.clone();
+                paths.extend(self.of_claim(&ClaimName { namespace, name })?);
+            }
+        }
+        Ok(paths)
+    }
+
+    /// One for each claim that has had this name.
+    pub(super) fn of_claim(&self, claim: &ClaimName) -> Result<Vec<RepositoryPath>> {
+        let uids = self.subdirectories(&format!("{claim}/"))?;
+        let path = |uid: &String| RepositoryPath::new(&claim.namespace, &claim.name, uid);
+        Ok(uids.iter().filter_map(path).collect())
+    }
+
+    /// Oldest first. Empty if the repository does not exist.
+    pub(super) fn points_in(&self, path: &RepositoryPath) -> Result<Vec<RestorePoint>> {
+        let snapshots = match self.open(path)?.restic.snapshots() {
+            Err(ResticError::NoRepository) => Vec::new(),
+            snapshots => snapshots.with_context(|| self.url(path))?,
+        };
+        let point = |snapshot: Snapshot| {
+            Some(RestorePoint {
+                repository: path.clone(),
+                volume: snapshot.volume()?,
+                snapshot,
+            })
+        };
+        Ok(snapshots.into_iter().filter_map(point).collect())
+    }
+
+    /// Oldest first. A repository that cannot be read is an error only if it is `current`'s or the only one.
+    pub(super) fn points_of(&self, claim: &ClaimName, current: Option<&RepositoryPath>) -> Result<Vec<RestorePoint>> {
+        let paths = self.of_claim(claim)?;
+        let mut points = Vec::new();
+        for path in &paths {
+            match self.points_in(path) {
+                Ok(found) => points.extend(found),
+                Err(error) if current == Some(path) || paths.len() == 1 => return Err(error),
+                Err(error) => output::line(format_args!("warning: {error:#}")),
+            }
+        }
+        points.sort_by_key(|point| point.snapshot.time);
+        Ok(points)
+    }
+
+    pub(super) fn delete(&self, path: &RepositoryPath) -> Result<()> {
+        match &self.access.destination {
+            Destination::Directory(directory) => delete_directory(&Path::new(directory).join(path.to_string())),
+            Destination::S3(s3) => {
+                let client = s3_client(s3)?;
+                block_on(async {
+                    let mut keys = client.keys_below(&format!("{}{path}/", s3.prefix)).await?;
+                    // Last, so that the next run can still open the repository after an interruption.
+                    keys.sort_by_key(|key| key.contains("/keys/") || key.ends_with("/config"));
+                    for key in keys {
+                        client.delete(&key).await?;
+                    }
+                    Ok(())
+                })?
+            }
+        }
+    }
+
+    /// `parent` is empty or ends with a slash.
+    fn subdirectories(&self, parent: &str) -> Result<Vec<String>> {
+        let mut names = match &self.access.destination {
+            Destination::Directory(directory) => {
+                ensure!(
+                    Path::new(directory).is_dir(),
+                    "{directory} does not exist on this host; mount the shared storage of backup.folder"
+                );
+                list_directory(&Path::new(directory).join(parent))?
+            }
+            Destination::S3(s3) => {
+                let prefix = format!("{}{parent}", s3.prefix);
+                let listed = block_on(s3_client(s3)?.subdirectories(&prefix))?;
+                listed.with_context(|| format!("cannot list s3://{}/{prefix}", s3.bucket))?
+            }
+        };
+        names.retain(|name| RepositoryPath::is_segment(name));
+        names.sort();
+        Ok(names)
+    }
+}
+
+/// Leaves out symbolic links, which a node could have put there.
+fn list_directory(directory: &Path) -> Result<Vec<String>> {
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.with_context(|| format!("cannot read {}", directory.display()))?,
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            names.extend(entry.file_name().into_string());
+        }
+    }
+    Ok(names)
+}
+
+fn delete_directory(repository: &Path) -> Result<()> {
+    // The data first, so that the next run can still open the repository after an interruption.
+    for directory in [&repository.join("data"), repository] {
+        match std::fs::remove_dir_all(directory) {
+            Err(error) if error.kind() == ErrorKind::NotFound => (),
+            removed => removed.with_context(|| format!("cannot remove {}", directory.display()))?,
+        }
+    }
+    // Those of the claim's name and of the namespace, if they are empty now.
+    for parent in repository.ancestors().skip(1).take(2) {
+        let _ = std::fs::remove_dir(parent);
+    }
+    Ok(())
+}
+
+fn s3_client(s3: &volume_backup::S3Destination) -> Result<S3Client> {
+    let settings = S3Settings {
+        endpoint: s3.endpoint.clone(),
+        region: s3.region.clone(),
+        access_key_id: s3.access_key_id.clone(),
+        secret_access_key: s3.secret_access_key.clone(),
+        ca_file: s3.ca.clone(),
+        virtual_hosted_style: s3.virtual_hosted_style,
+        keep_all: false,
+        proxy: s3.proxy_url.clone().map(|url| HttpProxy {
+            url,
+            no_proxy: s3.no_proxy.clone(),
+        }),
+    };
+    S3Client::new(settings, &s3.bucket)
+}
+
+/// S3 checks the permission to delete an object also if there is none.
+fn check_can_unlock(destination: &Destination) -> Result<()> {
+    let Destination::S3(s3) = destination else {
+        return Ok(());
+    };
+    let deleted = block_on(s3_client(s3)?.delete(&format!("{}{ABSENT_LOCK}", s3.prefix)))?;
+    match deleted {
+        // Google Cloud Storage reports that, unlike Amazon S3.
+        Err(error) if error.to_string().starts_with("NoSuchKey") => Ok(()),
+        deleted => deleted.map(drop).with_context(|| {
+            format!(
+                "cannot delete restic's locks, which needs s3:DeleteObject for {}/{}*/locks/*, also with keepAll",
+                s3.bucket, s3.prefix
+            )
+        }),
+    }
+}
+
+/// Refuses settings with which no volume could be backed up.
+pub fn check_access(config: &ClusterConfig) -> Result<()> {
+    ensure!(
+        config.volume_backups().is_none() || host::find_program("restic").is_some(),
+        "backup.volumes: restic is not installed; install the package restic on every node"
+    );
+    check_keys(config)
+}
+
+fn check_keys(config: &ClusterConfig) -> Result<()> {
+    let Some(settings) = config.volume_backup_settings() else {
+        return Ok(());
+    };
+    if let Destination::S3(s3) = &settings.destination {
+        block_on(s3_client(s3)?.subdirectories(&s3.prefix))?.with_context(|| {
+            format!(
+                "backup.volumes: the nodes' key cannot list s3://{}/{}",
+                s3.bucket, s3.prefix
+            )
+        })?;
+    }
+    check_can_unlock(&settings.destination).context("backup.volumes: the nodes' key")?;
+    let own = config.volume_backup_destination();
+    own.filter(|own| *own != settings.destination)
+        .map_or(Ok(()), |own| check_can_unlock(&own))
+        .context("backup.volumes: the key in s3Config")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::TcpListener;
+
+    use serde_json::json;
+
+    use super::*;
+
+    /// An empty bucket, which answers a deletion according to the name of the key. Returns its endpoint.
+    fn start_bucket() -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                let request = String::from_iter(lines.take_while(|line| !line.is_empty()));
+                let is_lock = request.starts_with("DELETE /b/volumes/") && request.contains("/locks/");
+                let (status, body) = if request.starts_with("GET ") {
+                    (200, "<ListBucketResult/>")
+                } else if is_lock && request.contains("Credential=unlocks") {
+                    (204, "")
+                } else if is_lock && request.contains("Credential=google") {
+                    (404, "<Error><Code>NoSuchKey</Code></Error>")
+                } else {
+                    (403, "<Error><Code>AccessDenied</Code></Error>")
+                };
+                let head = format!(
+                    "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}",
+                    body.len()
+                );
+                let _ = write!(stream, "{head}\r\n\r\n{body}");
+            }
+        });
+        endpoint
+    }
+
+    #[test]
+    fn both_keys_must_be_able_to_delete_locks() {
+        let endpoint = start_bucket();
+        for (own, of_nodes, expected) in [
+            ("unlocks", None, None),
+            ("unlocks", Some("google"), None),
+            ("appends", None, Some("the nodes' key")),
+            ("unlocks", Some("appends"), Some("the nodes' key")),
+            ("appends", Some("unlocks"), Some("the key in s3Config")),
+        ] {
+            let backup = json!({
+                "s3": "s3://b",
+                "s3Config": {"endpoint": endpoint, "accessKeyId": own, "secretAccessKey": "s", "keepAll": true},
+                "volumes": {"s3Key": of_nodes.map(|id| json!({"accessKeyId": id, "secretAccessKey": "s"}))},
+            });
+            let config = ClusterConfig {
+                backup: serde_json::from_value(backup).unwrap(),
+                ..ClusterConfig::default()
+            };
+            let error = check_keys(&config).err().map(|error| error.to_string());
+            assert_eq!(
+                error,
+                expected.map(|key| format!("backup.volumes: {key}")),
+                "{own} {of_nodes:?}"
+            );
+        }
+    }
+}

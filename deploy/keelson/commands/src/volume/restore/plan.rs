@@ -1,0 +1,475 @@
+//! What a restore will do, and how that is put to the operator.
+
+use anyhow::{Result, bail, ensure};
+use diagnosis::Json;
+use jiff::{SignedDuration, Timestamp};
+use keelson_core::cluster::workloads::{controller, has_condition};
+use local_volumes::backup::BackupStatus;
+use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION, RestoreRequest};
+use serde_json::Value;
+use volume_backup::{RepositoryPath, Snapshot};
+
+use super::placement::{Location, Placement};
+use crate::volume::claims::{ClaimName, LocalVolume};
+use crate::volume::format;
+use crate::volume::repositories::RestorePoint;
+
+/// A kubelet creates an empty volume only under the name `pvc-UID`, so no pod can start on this one without its data.
+pub(super) const RESTORED_VOLUME_PREFIX: &str = "pvc-restored-";
+/// A backup that is further in the future would otherwise be the newest for ever.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
+/// For the pods to stop writing. What they write later was not covered by the confirmation.
+const TERMINATION_TIME: SignedDuration = SignedDuration::from_mins(10);
+
+pub(super) fn is_restored_volume_name(name: &str) -> bool {
+    name.strip_prefix(RESTORED_VOLUME_PREFIX).is_some_and(Snapshot::is_id)
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum PointChoice<'a> {
+    /// A prefix of the ID.
+    Id(&'a str),
+    Newest {
+        before: Option<Timestamp>,
+    },
+}
+
+/// `points` are sorted by time. If a claim now has the name, `own` is its repository, and a backup of an earlier claim
+/// with that name can be chosen only by its ID.
+pub(super) fn choose_point<'a>(
+    points: &'a [RestorePoint],
+    own: Option<&RepositoryPath>,
+    choice: PointChoice<'_>,
+    now: Timestamp,
+) -> Option<&'a RestorePoint> {
+    let is_match = |point: &&RestorePoint| match choice {
+        PointChoice::Id(id) => Snapshot::is_id(id) && point.snapshot.id.starts_with(&id.to_ascii_lowercase()),
+        PointChoice::Newest { before } => {
+            own.is_none_or(|own| *own == point.repository)
+                && point.snapshot.time <= before.unwrap_or(now + MAX_CLOCK_SKEW)
+        }
+    };
+    points.iter().rfind(is_match)
+}
+
+/// Fails if another claim with the volume's name has a later backup than the volume itself. In a cluster that was
+/// restored from its own backup, that claim has replaced the volume's, although it now counts as deleted.
+pub(super) fn check_not_superseded(
+    volume: &LocalVolume,
+    points: &[RestorePoint],
+    choice: PointChoice<'_>,
+    now: Timestamp,
+) -> Result<()> {
+    if matches!(choice, PointChoice::Id(_)) {
+        return Ok(());
+    }
+    let newest = choose_point(points, None, choice, now);
+    let Some(other) = newest.filter(|point| point.repository != volume.repository) else {
+        return Ok(());
+    };
+    let command = format!("keelson volume restore {} --backup", volume.claim());
+    let alternative = match choose_point(points, Some(&volume.repository), choice, now) {
+        Some(own) => format!(
+            ", or this claim's backup from {:.0} with `{command} {}`",
+            own.snapshot.time,
+            own.snapshot.short_id()
+        ),
+        None => {
+            let created = volume.object["metadata"]["creationTimestamp"]
+                .text()
+                .parse::<Timestamp>();
+            if created.is_ok_and(|created| other.snapshot.time < created) {
+                // That claim was a predecessor.
+                return Ok(());
+            }
+            String::new()
+        }
+    };
+    bail!(
+        "another claim with this name has a newer backup, from {:.0}, which is removed after backup.volumes.keepFor; restore it with `{command} {}`{alternative}",
+        other.snapshot.time,
+        other.snapshot.short_id()
+    )
+}
+
+/// Whether `--lost` restores the volume. An unfinished restore in place is no reason: the volume may have been in use
+/// since, and what was written meanwhile is in no backup.
+pub(super) fn is_lost(volume: &LocalVolume, pending: Option<&RestoreRequest>, is_node_ready: bool) -> bool {
+    let was_relocated = pending.is_some_and(|request| request.existing_data == ExistingData::SetAside);
+    !is_node_ready || has_no_data(volume) || was_relocated
+}
+
+pub(super) fn check_fits(volume: &LocalVolume, point: &RestorePoint) -> Result<()> {
+    let claim = volume.claim();
+    let spec = &volume.object["spec"];
+    ensure!(
+        volume.object["metadata"]["annotations"][local_volumes::MOVE].is_null(),
+        "{claim} is being moved; finish or cancel the move first"
+    );
+    // Its old node would take a relocation for the deletion, and remove the data.
+    ensure!(
+        volume.object["metadata"]["deletionTimestamp"].is_null(),
+        "the PersistentVolume of {claim} is being deleted; restore it with --as"
+    );
+    ensure!(
+        (spec["volumeMode"] == "Block") == point.volume.is_block,
+        "the backup has volumeMode {}, unlike {claim}; restore it with --as",
+        point.volume.volume_mode()
+    );
+    let capacity = spec["capacity"]["storage"].as_str().unwrap_or_default();
+    let capacity = capacity
+        .parse::<api::quantity::Quantity>()
+        .map_or(0, |quantity| quantity.as_i64());
+    ensure!(
+        i128::from(capacity) >= i128::from(point.volume.capacity_bytes),
+        "the backup is of a volume of {}, which is larger than {claim}; expand the claim, or restore it with --as",
+        format::size(point.volume.capacity_bytes)
+    );
+    Ok(())
+}
+
+/// What to do about a claim that is in the way. Deleting one that has a volume can delete that volume's data.
+pub(super) fn remedy_for_foreign_claim(claim: &Value) -> &'static str {
+    let has_volume = !claim["spec"]["volumeName"].as_str().unwrap_or_default().is_empty();
+    if has_volume {
+        "restore the backup under another name with --as"
+    } else {
+        "it has no volume yet, so delete it first, or use --as"
+    }
+}
+
+pub(super) enum Target {
+    Existing(Box<LocalVolume>),
+    New {
+        claim: ClaimName,
+        class: Value,
+        /// The volume that the claim names, if an interrupted restore has created the claim already.
+        reserved_volume: Option<String>,
+    },
+}
+
+pub(super) struct Restore {
+    pub point: RestorePoint,
+    pub location: Location,
+    pub target: Target,
+}
+
+impl Restore {
+    pub(super) fn claim(&self) -> ClaimName {
+        match &self.target {
+            Target::Existing(volume) => volume.claim(),
+            Target::New { claim, .. } => claim.clone(),
+        }
+    }
+
+    pub(super) fn overwrites(&self) -> bool {
+        matches!(self.target, Target::Existing(_))
+    }
+
+    /// What [`Self::describe`] tells the operator.
+    pub(super) fn existing_data(&self, now: Timestamp) -> ExistingData {
+        match &self.target {
+            Target::Existing(volume) if is_relocation(volume, &self.location.node) => ExistingData::SetAside,
+            Target::Existing(volume) if !has_no_data(volume) => {
+                ExistingData::DeleteIfUnchangedSince(now + TERMINATION_TIME)
+            }
+            _ => ExistingData::Unexpected,
+        }
+    }
+
+    /// A pod that waits for missing data on the right node can go on waiting. Any other may have the old data mounted.
+    pub(super) fn must_delete(&self, pod: &Value) -> bool {
+        let Target::Existing(volume) = &self.target else {
+            return false;
+        };
+        match pod["spec"]["nodeName"].as_str() {
+            Some(node) if node == self.location.node => {
+                node == volume.node && (has_mounted_volumes(pod) || !has_no_data(volume))
+            }
+            node => node.is_some(),
+        }
+    }
+
+    pub(super) fn describe(&self, pods: &[Value], placement: &Placement, now: Timestamp) -> String {
+        let snapshot = &self.point.snapshot;
+        let node = &self.location.node;
+        let mut lines = vec![format!(
+            "{}: restore backup {} from {:.0} ({}, {}) on {node}",
+            self.claim(),
+            snapshot.short_id(),
+            snapshot.time,
+            format::age(snapshot.time, now),
+            format::size(self.point.volume.used_bytes),
+        )];
+        match &self.target {
+            Target::New { .. } => lines.push(format!(
+                "creates the claim, with {} of StorageClass {}, and without labels or annotations",
+                format::size(self.point.volume.capacity_bytes),
+                self.point.volume.class
+            )),
+            Target::Existing(volume) => lines.extend(describe_old_data(volume, node, placement)),
+        }
+        for pod in pods.iter().filter(|pod| self.must_delete(pod)) {
+            let name = pod["metadata"]["name"].as_str().unwrap_or_default();
+            lines.push(match controller(pod) {
+                Some(_) => format!("deletes the pod {name}; its replacement waits for the data"),
+                None => format!("deletes the pod {name}, which no controller will replace"),
+            });
+        }
+        lines.join("\n  ")
+    }
+}
+
+/// A pod keeps its mounts while its containers are stopped.
+fn has_mounted_volumes(pod: &Value) -> bool {
+    let status = &pod["status"];
+    let mut containers = status["containerStatuses"]
+        .items()
+        .iter()
+        .chain(status["initContainerStatuses"].items());
+    has_condition(pod, "PodReadyToStartContainers") || containers.any(|container| container["containerID"].is_string())
+}
+
+fn has_no_data(volume: &LocalVolume) -> bool {
+    volume
+        .annotation::<BackupStatus>()
+        .is_some_and(|status| status.has_no_data)
+}
+
+/// Also true if an unfinished restore has already assigned the volume to that node.
+fn is_relocation(volume: &LocalVolume, target_node: &str) -> bool {
+    volume.node != target_node || volume.object["metadata"]["annotations"][ORIGIN_ANNOTATION].is_string()
+}
+
+fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placement) -> Vec<String> {
+    let old_node = &volume.node;
+    let path = format::untrusted(volume.object["spec"]["local"]["path"].text());
+    let has_no_data = has_no_data(volume);
+    let mut lines = Vec::new();
+    if has_no_data && placement.is_ready(old_node) {
+        lines.push(format!(
+            "{path} is missing on {old_node}; if its disk is only not mounted, mount it instead"
+        ));
+    } else if !is_relocation(volume, target_node) {
+        lines.push("deletes the volume's present data, including everything written since that backup".to_owned());
+    } else if old_node != target_node {
+        lines.push(format!(
+            "leaves {path} on {old_node}, which is then the only copy of everything written since that backup"
+        ));
+    }
+    if is_relocation(volume, target_node) {
+        lines.push(format!(
+            "if {target_node} already has data of the volume, which can be newer than that backup, keeps it as {}.replaced-ID",
+            volume.name
+        ));
+    }
+    if placement.exists(old_node) && !placement.is_ready(old_node) {
+        lines.push(format!(
+            "{old_node} is not Ready: make sure that it is powered off, or its pods may run twice"
+        ));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use local_volumes::JsonAnnotation as _;
+    use serde_json::json;
+    use volume_backup::VolumeDescription;
+
+    use super::*;
+
+    fn hour(hour: i64) -> Timestamp {
+        Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hour)
+    }
+
+    fn repository(uid: &str) -> RepositoryPath {
+        RepositoryPath::new("shop", "data", uid).unwrap()
+    }
+
+    fn point(id: &str, uid: &str, time: i64) -> RestorePoint {
+        RestorePoint {
+            repository: repository(uid),
+            snapshot: Snapshot {
+                id: id.repeat(64),
+                time: hour(time),
+                tags: None,
+            },
+            volume: VolumeDescription {
+                capacity_bytes: 2048,
+                used_bytes: 1,
+                is_block: false,
+                class: "standard".into(),
+                access_mode: "ReadWriteOnce".into(),
+            },
+        }
+    }
+
+    #[test]
+    fn backup_is_chosen_by_id_or_time() {
+        let points = [
+            point("a", "old", 1),
+            point("b", "own", 2),
+            point("c", "old", 3),
+            point("d", "own", 900),
+        ];
+        let newest = |before: Option<i64>| PointChoice::Newest {
+            before: before.map(hour),
+        };
+        for (own, choice, expected) in [
+            (Some("own"), newest(None), "b"),
+            (None, newest(None), "c"),
+            (Some("new"), newest(None), ""),
+            (Some("own"), newest(Some(1)), ""),
+            (None, newest(Some(1)), "a"),
+            (Some("own"), PointChoice::Id("CCCCCCCC"), "c"),
+            (Some("own"), PointChoice::Id("dddddddd"), "d"),
+            (Some("own"), PointChoice::Id(""), ""),
+        ] {
+            let chosen = choose_point(&points, own.map(repository).as_ref(), choice, hour(10));
+            assert_eq!(
+                chosen.map_or("", |point| &point.snapshot.id[..1]),
+                expected,
+                "{choice:?}"
+            );
+        }
+    }
+
+    fn annotated_volume(has_no_data: bool, pending: Option<ExistingData>) -> LocalVolume {
+        let status = BackupStatus {
+            has_no_data,
+            ..Default::default()
+        };
+        let request = pending.map(|existing_data| RestoreRequest {
+            id: "1".into(),
+            repository: repository("own").to_string(),
+            snapshot: "a".into(),
+            taken_at: hour(1),
+            bytes: 1,
+            existing_data,
+        });
+        let annotations =
+            json!({BackupStatus::KEY: status.to_text(), RestoreRequest::KEY: request.map(|request| request.to_text())});
+        LocalVolume {
+            object: json!({"metadata": {"annotations": annotations}}),
+            name: "pvc-1".into(),
+            node: "a".into(),
+            repository: repository("own"),
+        }
+    }
+
+    #[test]
+    fn volume_with_data_on_a_ready_node_is_not_lost() {
+        let in_place = Some(ExistingData::DeleteIfUnchangedSince(hour(1)));
+        for (is_node_ready, has_no_data, pending, expected) in [
+            (true, false, None, false),
+            (true, false, in_place, false),
+            (true, false, Some(ExistingData::Unexpected), false),
+            (true, false, Some(ExistingData::SetAside), true),
+            (true, true, in_place, true),
+            (false, false, in_place, true),
+        ] {
+            let volume = annotated_volume(has_no_data, pending);
+            let request = RestoreRequest::pending_in_object(&volume.object);
+            assert_eq!(
+                is_lost(&volume, request.as_ref(), is_node_ready),
+                expected,
+                "{}",
+                volume.object
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_pod_that_never_mounted_the_missing_data_is_kept() {
+        let restore = Restore {
+            point: point("a", "own", 1),
+            location: Location::on("a"),
+            target: Target::Existing(Box::new(annotated_volume(true, None))),
+        };
+        let crashed = json!([{"containerID": "containerd://1", "state": {"waiting": {}}}]);
+        for (status, expected) in [
+            (json!({"containerStatuses": [{"state": {"waiting": {}}}]}), false),
+            (json!({"containerStatuses": crashed}), true),
+            (json!({"initContainerStatuses": crashed}), true),
+            (
+                json!({"conditions": [{"type": "PodReadyToStartContainers", "status": "True"}]}),
+                true,
+            ),
+        ] {
+            let pod = json!({"spec": {"nodeName": "a"}, "status": status});
+            assert_eq!(restore.must_delete(&pod), expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn backup_must_fit_the_volume() {
+        for (patch, expected) in [
+            (serde_json::json!({}), ""),
+            (
+                serde_json::json!({"metadata": {"deletionTimestamp": "now"}}),
+                "being deleted",
+            ),
+            (
+                serde_json::json!({"spec": {"capacity": {"storage": "1Ki"}}}),
+                "larger than",
+            ),
+            (
+                serde_json::json!({"spec": {"volumeMode": "Block"}}),
+                "volumeMode Filesystem",
+            ),
+            (
+                serde_json::json!({"metadata": {"annotations": {local_volumes::MOVE: "{}"}}}),
+                "being moved",
+            ),
+        ] {
+            let mut object = serde_json::json!({"spec": {"capacity": {"storage": "2Ki"}}});
+            api::patch::merge_patch(&mut object, &patch);
+            let volume = LocalVolume {
+                object,
+                name: "pvc-1".into(),
+                node: "a".into(),
+                repository: repository("own"),
+            };
+            let error = check_fits(&volume, &point("a", "own", 1))
+                .err()
+                .map(|error| error.to_string());
+            assert_eq!(error.is_some(), !expected.is_empty(), "{patch}");
+            assert!(error.unwrap_or_default().contains(expected), "{patch}");
+        }
+    }
+
+    #[test]
+    fn only_a_claim_without_a_volume_is_offered_for_deletion() {
+        for (spec, expected) in [(json!({}), true), (json!({"volumeName": "nfs-1"}), false)] {
+            let remedy = remedy_for_foreign_claim(&json!({"spec": spec}));
+            assert_eq!(remedy.contains("delete"), expected, "{remedy}");
+        }
+    }
+
+    #[test]
+    fn newer_backup_of_another_claim_with_the_name_must_be_chosen_or_declined() {
+        let mut volume = annotated_volume(true, None);
+        volume.object["metadata"]["creationTimestamp"] = hour(2).to_string().into();
+        let newest = |before: Option<i64>| PointChoice::Newest {
+            before: before.map(hour),
+        };
+        let own = point("a", "own", 3);
+        let earlier = point("b", "earlier", 1);
+        let later = point("c", "later", 5);
+        for (points, choice, expected) in [
+            (vec![&earlier, &own], newest(None), &[][..]),
+            (vec![&earlier], newest(None), &[]),
+            (vec![&own, &later], newest(None), &["cccccccc", "aaaaaaaa"]),
+            (vec![&later], newest(None), &["cccccccc"]),
+            (vec![&own, &later], newest(Some(4)), &[]),
+            (vec![&own, &later], PointChoice::Id("aaaaaaaa"), &[]),
+        ] {
+            let points = Vec::from_iter(points.into_iter().cloned());
+            let error = check_not_superseded(&volume, &points, choice, hour(10)).err();
+            let message = error.map(|error| error.to_string()).unwrap_or_default();
+            let offered = Vec::from_iter(message.split("--backup ").skip(1).map(|rest| &rest[..8]));
+            assert_eq!(offered, expected, "{choice:?}: {message}");
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! The state of a CA rotation in progress: a Secret sealed with the store encryption key, so that only control plane
+//! nodes can open it. Any of them can resume the rotation.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+
+use super::api::{self, ApiClient};
+use super::sealed;
+use crate::pki::rotation::{CaRotation, SharedKeyFiles};
+
+const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
+const SECRET_NAME: &str = "keelson-authority";
+/// The data key in the Secret, and the file name inside the sealed data.
+const SEALED_DATA_KEY: &str = "sealed";
+const STATE_FILE_NAME: &str = "change";
+
+/// Reads the store encryption key from `pki`.
+pub fn sealing_key(pki: &Path) -> Result<String> {
+    let path = pki.join("encryption.key");
+    let key = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(key.trim().to_owned())
+}
+
+/// The rotation in progress, if any.
+pub async fn read(api: &ApiClient, key: &str) -> Result<Option<CaRotation>> {
+    let secret = match api.get(&format!("{SECRETS_PATH}/{SECRET_NAME}")).await {
+        Err(error) if api::is_not_found(&error) => return Ok(None),
+        secret => secret?,
+    };
+    let wrong = || {
+        format!(
+            "Secret kube-system/{SECRET_NAME} was not written by `keelson pki rotate-ca` or cannot be decrypted here; it may hold the only copy of the new CA, so run the command on another control plane node, and save the Secret before you delete it"
+        )
+    };
+    let read = || {
+        let sealed = STANDARD.decode(secret["data"][SEALED_DATA_KEY].as_str().unwrap_or_default())?;
+        let files = sealed::open(&sealed, key)?;
+        anyhow::Ok(serde_json::from_str(
+            files.get(STATE_FILE_NAME).map_or("", String::as_str),
+        )?)
+    };
+    read().with_context(wrong).map(Some)
+}
+
+pub async fn write(api: &ApiClient, key: &str, change: &CaRotation) -> Result<()> {
+    let files = SharedKeyFiles::from([(STATE_FILE_NAME.to_owned(), serde_json::to_string(change)?)]);
+    let data = json!({ SEALED_DATA_KEY: STANDARD.encode(sealed::seal(&files, key)?) });
+    let result = api
+        .create(
+            SECRETS_PATH,
+            &json!({ "metadata": { "name": SECRET_NAME }, "data": data }),
+        )
+        .await;
+    match result {
+        Err(error) if api::is_already_exists(&error) => {
+            let path = format!("{SECRETS_PATH}/{SECRET_NAME}");
+            api.patch(&path, &json!({ "data": data })).await.map(drop)
+        }
+        result => result.map(drop),
+    }
+}
+
+pub async fn delete(api: &ApiClient) -> Result<()> {
+    api.delete(&format!("{SECRETS_PATH}/{SECRET_NAME}")).await.map(drop)
+}
+
+/// The publicly readable copy of the root CA ConfigMap that every namespace has.
+const ROOT_CA_PATH: &str = "/api/v1/namespaces/kube-public/configmaps/kube-root-ca.crt";
+
+/// The CA bundle that the cluster publishes.
+pub async fn published_ca_bundle(api: &ApiClient) -> Result<String> {
+    let shown = api.get(ROOT_CA_PATH).await?;
+    Ok(shown["data"]["ca.crt"].as_str().unwrap_or_default().to_owned())
+}
+
+/// The shared control plane keys of a rotation in progress, read with the credentials in `pki`.
+pub(crate) async fn pending_shared_keys(pki: &Path) -> Result<Option<SharedKeyFiles>> {
+    let api = ApiClient::from_kubeconfig(&pki.join("kube-controller-manager.kubeconfig"))?;
+    let change = read(&api, &sealing_key(pki)?).await?;
+    Ok(change.map(|change| change.files()))
+}

@@ -1,0 +1,192 @@
+//! The Lease that keeps two rollouts, upgrades, certificate renewals or reboots from taking nodes down at the same time.
+
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use super::api::{ApiClient, status_code};
+use super::rollout::retry;
+use crate::system::{block_on, output};
+
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+const NAME: &str = "keelson-rollout";
+/// The holder's boot ID and PID, by which its host can tell at once that it has ended.
+const PROCESS_ANNOTATION: &str = "keelson.dev/process";
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+const DURATION: Duration = Duration::from_secs(30);
+/// How long the API may be away while the holder restarts an API server.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Set for the commands that a holder runs on nodes. Unlike a flag, earlier releases ignore it.
+pub const HELD_VARIABLE: &str = "KEELSON_ROLLOUT_LEASE_HELD";
+
+/// Another command holds the Lease.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is changing the cluster; wait until it ends")]
+pub(crate) struct LeaseHeld(String);
+
+/// Renewed until it is dropped.
+pub struct RolloutLease {
+    stop: mpsc::Sender<()>,
+    renewer: Option<JoinHandle<()>>,
+}
+
+/// The user and host that run this command.
+pub fn operator() -> String {
+    let user = ["SUDO_USER", "USER"].iter().find_map(|name| std::env::var(name).ok());
+    let host = nix::unistd::gethostname().unwrap_or_default();
+    format!("{}@{}", user.as_deref().unwrap_or("root"), host.display())
+}
+
+/// Whether this process is one node's step of a command that holds the Lease.
+pub(crate) fn is_held_by_caller() -> bool {
+    std::env::var_os(HELD_VARIABLE).is_some()
+}
+
+impl RolloutLease {
+    pub fn acquire(api: &ApiClient, command: &str) -> Result<Self> {
+        Self::acquire_within(api, command, Duration::ZERO)
+    }
+
+    /// Waits up to `timeout` for a running command to end.
+    pub(crate) fn acquire_within(api: &ApiClient, command: &str, timeout: Duration) -> Result<Self> {
+        Self::acquire_for(api, &format!("`keelson {command}` of {}", operator()), timeout)
+    }
+
+    pub fn acquire_for(api: &ApiClient, holder: &str, timeout: Duration) -> Result<Self> {
+        let boot = boot_prefix()?;
+        let process = format!("{boot}{}", std::process::id());
+        let deadline = Instant::now() + timeout;
+        loop {
+            let previous = block_on(wait_until_free(api, &boot, deadline))??;
+            let lease = json!({
+                "metadata": {"name": NAME, "annotations": {PROCESS_ANNOTATION: process}},
+                "spec": {"holderIdentity": holder, "leaseDurationSeconds": DURATION.as_secs(), "acquireTime": now(), "renewTime": now()},
+            });
+            let take = async || match write(api, &previous, lease.clone()).await {
+                Err(error) if status_code(&error) == Some(409) => Ok(false),
+                written => written.map(|()| true),
+            };
+            let is_taken = block_on(retry(OUTAGE_TIMEOUT.min(timeout), take))?
+                .with_context(|| format!("cannot acquire the Lease kube-system/{NAME}"))?;
+            if is_taken {
+                break;
+            }
+            ensure!(Instant::now() < deadline, LeaseHeld("another command".into()));
+        }
+        let (stop, stopped) = mpsc::channel();
+        let api = api.clone();
+        let renewer = thread::spawn(move || {
+            let update = |spec| block_on(update_own(&api, &process, spec))?;
+            // Errors are expected while an API server restarts, and an unreleased Lease expires.
+            while stopped.recv_timeout(RENEW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                if let Ok(false) = update(json!({"renewTime": now()})) {
+                    return;
+                }
+            }
+            let _ = update(json!({"holderIdentity": null}));
+        });
+        Ok(Self {
+            stop,
+            renewer: Some(renewer),
+        })
+    }
+
+    /// Fails if another command has taken over, as after this one was suspended.
+    pub fn check(&self) -> Result<()> {
+        ensure!(
+            !self.renewer.as_ref().is_none_or(JoinHandle::is_finished),
+            "another command has taken the Lease kube-system/{NAME}; run this one again when it has ended"
+        );
+        Ok(())
+    }
+}
+
+impl Drop for RolloutLease {
+    fn drop(&mut self) {
+        let _ = self.stop.send(());
+        let _ = self.renewer.take().map(JoinHandle::join);
+    }
+}
+
+fn now() -> String {
+    format!("{:.6}", jiff::Timestamp::now())
+}
+
+async fn read(api: &ApiClient) -> Result<Value> {
+    api.get_optional(&format!("{LEASES}/{NAME}")).await
+}
+
+/// Whether a command is renewing the Lease. If its holder has died on another host, that takes the Lease's duration.
+pub async fn is_in_use(api: &ApiClient) -> Result<bool> {
+    match wait_until_free(api, &boot_prefix()?, Instant::now()).await {
+        Ok(_) => Ok(false),
+        Err(error) if error.is::<LeaseHeld>() => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+/// What precedes the PID in the annotation of a holder on this host.
+fn boot_prefix() -> Result<String> {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("cannot read the boot ID")?;
+    Ok(boot.replace('\n', "/"))
+}
+
+/// Fails with 409 if the Lease has changed since `previous`.
+async fn write(api: &ApiClient, previous: &Value, mut lease: Value) -> Result<()> {
+    if previous.is_null() {
+        return api.create(LEASES, &lease).await.map(drop);
+    }
+    lease["metadata"]["resourceVersion"] = previous["metadata"]["resourceVersion"].clone();
+    api.patch(&format!("{LEASES}/{NAME}"), &lease).await.map(drop)
+}
+
+/// Returns false if the Lease is no longer this process's.
+async fn update_own(api: &ApiClient, process: &str, spec: Value) -> Result<bool> {
+    let lease = read(api).await?;
+    if lease["metadata"]["annotations"][PROCESS_ANNOTATION] != process {
+        return Ok(false);
+    }
+    write(api, &lease, json!({"spec": spec})).await.map(|()| true)
+}
+
+/// Looks for a renewal instead of comparing timestamps, because the hosts' clocks may differ.
+async fn wait_until_free(api: &ApiClient, own_boot: &str, deadline: Instant) -> Result<Value> {
+    let mut lease = retry(OUTAGE_TIMEOUT.min(deadline - Instant::now()), async || read(api).await).await?;
+    // Without the time of outages, in which the holder cannot renew.
+    let mut unchanged_for = Duration::ZERO;
+    let mut announced = None;
+    while let Some(holder) = running_holder(&lease, own_boot) {
+        if unchanged_for > DURATION {
+            break;
+        }
+        if announced.as_ref() != Some(&holder) {
+            output::line(format_args!(
+                "waiting for the Lease kube-system/{NAME}, held by {holder}"
+            ));
+            announced = Some(holder.clone());
+        }
+        tokio::time::sleep(RENEW_INTERVAL).await;
+        unchanged_for += RENEW_INTERVAL;
+        let current = retry(OUTAGE_TIMEOUT, async || read(api).await).await?;
+        if current["spec"] != lease["spec"] && running_holder(&current, own_boot).is_some() {
+            ensure!(Instant::now() < deadline, LeaseHeld(holder));
+            unchanged_for = Duration::ZERO;
+        }
+        lease = current;
+    }
+    Ok(lease)
+}
+
+/// `None` if the Lease is released, or its holder ran on this host and has ended.
+fn running_holder(lease: &Value, own_boot: &str) -> Option<String> {
+    let process = lease["metadata"]["annotations"][PROCESS_ANNOTATION].as_str();
+    let has_ended = process
+        .and_then(|process| process.strip_prefix(own_boot))
+        .is_some_and(|pid| !Path::new("/proc").join(pid).exists());
+    let holder = lease["spec"]["holderIdentity"].as_str().filter(|_| !has_ended)?;
+    Some(holder.escape_debug().to_string())
+}

@@ -1,0 +1,430 @@
+//! Prints the plan of `keelson apply` and carries it out.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use keelson_commands::config::{self, ClusterSummary};
+use keelson_core::cluster::{lease, nodes};
+use keelson_core::config::file::{self, ConfigFile};
+use keelson_core::config::{ClusterConfig, Host};
+use keelson_core::fleet::facts::HostFacts;
+use keelson_core::fleet::payload::{self, Payload};
+use keelson_core::fleet::remote::{Remote, STAGE_DIR, TEMPORARY_BUNDLE, resumable_step};
+use keelson_core::fleet::{in_parallel, rolling, ssh};
+use keelson_core::node::ADMIN_KUBECONFIG;
+use keelson_core::pki;
+use keelson_core::release::platform::Platform;
+use keelson_core::system::output::{self, Progress};
+use keelson_core::system::retry::retry_for;
+use serde_json::Value;
+
+use super::ApplyArguments;
+use super::plan::{self, Action, HostPlan, WantedRelease};
+
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
+
+pub fn apply(arguments: &ApplyArguments) -> Result<()> {
+    let progress = Progress::start();
+    let config = config::check(ConfigFile::read(&arguments.file)?, None)?;
+    for name in &arguments.remove {
+        ensure!(
+            config.host(name).is_none(),
+            "--remove {name}: delete this host from the file first"
+        );
+    }
+    let selected = arguments.skip.filter(&config.hosts, |host| &host.name)?;
+    let remotes = in_parallel(&selected, |host| Remote::for_host(host, &config.ssh))?;
+    let facts = in_parallel(&remotes, |remote| remote.probe(arguments.release.is_some()))?;
+    let platforms = facts.iter().map(HostFacts::platform).collect::<Result<Vec<_>>>()?;
+    let work = tempfile::tempdir().context("cannot create a temporary directory")?;
+    let mut payloads = named_release(arguments, &platforms, work.path())?;
+    let mut wanted = BTreeMap::new();
+    for (platform, payload) in &payloads {
+        wanted.insert(
+            platform,
+            WantedRelease {
+                format: payload.format(),
+                versions: payload.versions()?,
+            },
+        );
+    }
+    let wanted = Vec::from_iter(platforms.iter().filter_map(|platform| wanted.get(platform).cloned()));
+    let plan = plan::plan(&selected, &facts, &wanted)?;
+    if let Some(skipped) = config
+        .hosts
+        .iter()
+        .find(|host| host.is_control_plane() && !selected.contains(host))
+    {
+        ensure!(
+            facts[plan.leader].is_member(),
+            "the skipped host {} may have the cluster; to create a new one without it, delete it from the file",
+            skipped.name
+        );
+    }
+    if arguments.release.is_none() {
+        let needed = Vec::from_iter(
+            platforms
+                .iter()
+                .zip(&plan.hosts)
+                .filter_map(|(platform, plan)| plan.upload.then_some(*platform)),
+        );
+        payloads = payload::prepare_own(&needed, work.path())?;
+    }
+    payload::ensure_complete(&payloads)?;
+    let mut hosts = Vec::from_iter(selected.iter().enumerate().map(|(index, host)| Target {
+        host,
+        remote: &remotes[index],
+        plan: &plan.hosts[index],
+        payload: payloads.get(&platforms[index]),
+    }));
+    hosts.sort_by_key(|target| !target.host.is_control_plane());
+    let run = Run {
+        yaml: file::to_yaml(&config)?,
+        config: &config,
+        leader: &remotes[plan.leader],
+        hosts,
+        arguments,
+        progress,
+    };
+    let summary = match &facts[plan.leader] {
+        leader if !leader.is_member() => ClusterSummary::default(),
+        leader if leader.is_configurable => run.summary(run.leader, "keelson")?,
+        _ => ClusterSummary {
+            changes: vec!["compare and apply it after the upgrade".into()],
+            ..ClusterSummary::default()
+        },
+    };
+    let has_work = run.print_plan(&summary, &arguments.remove);
+    for name in &arguments.remove {
+        ensure!(
+            facts[plan.leader].is_member(),
+            "--remove {name}: there is no cluster yet"
+        );
+        run.check_removal(name, &summary)?;
+    }
+    if !has_work {
+        output::line("nothing to do");
+    } else if !arguments.dry_run {
+        run.execute(&summary, &arguments.remove)
+            .map_err(|error| anyhow!("{error:#}\nrun the command again to resume"))?;
+    }
+    if arguments.dry_run {
+        return Ok(());
+    }
+    if let Some(path) = &arguments.write_kubeconfig {
+        let text = run.leader.run(&format!("cat {ADMIN_KUBECONFIG}"), "")?;
+        pki::write_private(path, text.as_bytes())?;
+    }
+    run.wait_until_ready()
+}
+
+/// Empty without `--release`.
+fn named_release(
+    arguments: &ApplyArguments,
+    platforms: &[Platform],
+    work: &Path,
+) -> Result<BTreeMap<Platform, Payload>> {
+    let Some(source) = &arguments.release else {
+        ensure!(arguments.verification.key.is_none(), "--key needs --release");
+        return Ok(BTreeMap::new());
+    };
+    payload::prepare_named(source, platforms, &arguments.verification, work)
+}
+
+/// A host and the work planned for it.
+struct Target<'a> {
+    host: &'a Host,
+    remote: &'a Remote,
+    plan: &'a HostPlan,
+    payload: Option<&'a Payload>,
+}
+
+struct Run<'a> {
+    config: &'a ClusterConfig,
+    /// The configuration with the files that it names.
+    yaml: String,
+    leader: &'a Remote,
+    /// Control plane hosts first.
+    hosts: Vec<Target<'a>>,
+    arguments: &'a ApplyArguments,
+    progress: Progress,
+}
+
+impl Run<'_> {
+    fn with(&self, action: Action) -> impl Iterator<Item = &Target<'_>> {
+        self.hosts.iter().filter(move |target| target.plan.action == action)
+    }
+
+    fn say(&self, target: &Target<'_>, text: &str) {
+        self.progress.step(format_args!("{}: {text}", target.host.name));
+    }
+
+    fn summary(&self, server: &Remote, keelson: &str) -> Result<ClusterSummary> {
+        server.query(&format!("{keelson} config summary -f -"), &self.yaml)
+    }
+
+    /// Returns whether there is anything to do.
+    fn print_plan(&self, summary: &ClusterSummary, remove: &[String]) -> bool {
+        output::line("plan:");
+        for Target { host, plan, .. } in &self.hosts {
+            let install = if plan.upload && plan.action != Action::Upgrade {
+                "install, "
+            } else {
+                ""
+            };
+            let action = match plan.action {
+                Action::Init => "create the cluster",
+                Action::Join if host.is_control_plane() => "join as a control plane node",
+                Action::Join => "join as a worker",
+                Action::Upgrade => "upgrade",
+                Action::EnableAgent => "start keelson-config.service",
+                Action::Keep => "installed",
+            };
+            output::line(format_args!("  {} ({}): {install}{action}", host.name, host.address));
+        }
+        for name in summary
+            .nodes
+            .keys()
+            .filter(|name| self.config.host(name).is_none() && !remove.contains(name))
+        {
+            output::line(format_args!(
+                "  {name}: not in the file; kept unless you add --remove {name}"
+            ));
+        }
+        // The nodes of an earlier release are only known after its upgrade.
+        let removed = Vec::from_iter(
+            remove
+                .iter()
+                .filter(|name| summary.nodes.is_empty() || summary.nodes.contains_key(*name)),
+        );
+        for name in &removed {
+            output::line(format_args!("  {name}: drain and remove"));
+        }
+        for change in &summary.changes {
+            output::line(format_args!("  configuration: {change}"));
+        }
+        if self.config.hosts.iter().filter(|host| host.is_control_plane()).count() == 2 {
+            output::line("warning: with two control plane nodes, the cluster loses quorum if either one fails");
+        }
+        !removed.is_empty() || !summary.changes.is_empty() || self.with(Action::Keep).count() < self.hosts.len()
+    }
+
+    /// The command that removes a node, if the leader's release checks its volumes.
+    fn checked_removal(&self, name: &str) -> Result<Option<String>> {
+        let flag = if self.arguments.abandon_volumes {
+            "--abandon-volumes"
+        } else {
+            ""
+        };
+        if let Some(target) = &self.arguments.move_volumes_to {
+            ensure!(
+                self.config.host(target).is_some(),
+                "--move-volumes-to {target}: the file has no such host"
+            );
+            ensure!(
+                self.leader.has_flag("keelson node remove", "--move-volumes-to")?,
+                "--move-volumes-to: the cluster's release cannot move volumes; upgrade it first"
+            );
+            return Ok(Some(format!(
+                "keelson node remove {name} --move-volumes-to {target} {flag}"
+            )));
+        }
+        let is_checked = self.leader.has_flag("keelson node remove", "--abandon-volumes")?;
+        Ok(is_checked.then(|| format!("keelson node remove {name} {flag}")))
+    }
+
+    /// Shows the node's volumes, and fails before anything has changed if its removal would.
+    fn check_removal(&self, name: &str, summary: &ClusterSummary) -> Result<()> {
+        if let Some(command) = self.checked_removal(name)? {
+            return self.leader.show(&format!("{command} --dry-run"), "");
+        }
+        ensure!(
+            summary.nodes.is_empty() || summary.nodes.contains_key(name),
+            "--remove {name}: node not found; see `kubectl get nodes`"
+        );
+        output::line(format_args!(
+            "warning: the cluster's release cannot list the volumes of {name}; check `kubectl get pv -o wide` before you wipe it"
+        ));
+        Ok(())
+    }
+
+    fn execute(&self, summary: &ClusterSummary, remove: &[String]) -> Result<()> {
+        in_parallel(&self.hosts, |target| self.prepare(target))?;
+        // Releases up to 0.2.0 neither take nor respect the Lease.
+        if self.with(Action::Upgrade).next().is_some() && self.leader.run("keelson config hold --help", "").is_ok() {
+            let holder = ssh::quote(&format!("`keelson apply` of {}", lease::operator()));
+            self.leader
+                .while_holding(&format!("keelson config hold {holder}"), |has_lease| {
+                    self.upgrade(has_lease)
+                })?;
+        } else {
+            self.upgrade(&|| true)?;
+        }
+        for target in self.with(Action::Init) {
+            let script = format!(
+                "keelson init --config - --name {} --address {} --without-tokens",
+                target.host.name, target.host.address
+            );
+            self.set_up(target, "init", &script, &self.yaml)?;
+            self.say(target, "created the cluster");
+        }
+        // New nodes should start with their settings, but a rollout must wait until a dead server is replaced.
+        let is_degraded = summary.server_problem.is_some();
+        let reconfigure = || {
+            self.leader.show(
+                &format!(
+                    "keelson config apply -f - {}",
+                    self.leader
+                        .workload_arguments("keelson config apply", &self.arguments.workloads)?
+                ),
+                &self.yaml,
+            )
+        };
+        if !summary.changes.is_empty() && !is_degraded {
+            reconfigure()?;
+        }
+        self.join(true)?;
+        self.join(false)?;
+        for name in remove {
+            // The new nodes must be able to take over its pods.
+            self.wait_until_ready()?;
+            if self.summary(self.leader, "keelson")?.nodes.contains_key(name) {
+                let command = self
+                    .checked_removal(name)?
+                    .unwrap_or_else(|| format!("keelson node remove {name}"));
+                self.leader.show(&command, "")?;
+            }
+        }
+        if !summary.changes.is_empty() && is_degraded {
+            reconfigure()?;
+        }
+        Ok(())
+    }
+
+    fn prepare(&self, target: &Target<'_>) -> Result<()> {
+        if target.plan.action == Action::EnableAgent {
+            target.remote.run("keelson config enable", "")?;
+        }
+        if let Some(payload) = target
+            .payload
+            .filter(|_| target.plan.upload && target.plan.action != Action::Upgrade)
+        {
+            payload.install(target.remote)?;
+            self.say(target, "received the release");
+        }
+        Ok(())
+    }
+
+    fn upgrade(&self, has_lease: &dyn Fn() -> bool) -> Result<()> {
+        let hosts = Vec::from_iter(
+            self.with(Action::Upgrade)
+                .filter_map(|target| Some((target.remote, target.payload?))),
+        );
+        rolling::upgrade(&hosts, &[], &self.arguments.workloads, &|server| {
+            ensure!(
+                has_lease(),
+                "lost the rollout Lease, or the connection to {}",
+                self.leader.name
+            );
+            if !server.control_plane {
+                return Ok(());
+            }
+            let summary = self.summary(server, &format!("PATH={STAGE_DIR}:$PATH keelson"))?;
+            match summary.server_problem {
+                Some(problem) if summary.servers.is_empty() => bail!(problem),
+                _ => nodes::check_quorum(&summary.servers, &self.arguments.skip.names),
+            }
+        })?;
+        in_parallel(&hosts, |(remote, _)| remote.run("keelson config enable", "")).map(drop)
+    }
+
+    /// Shows what the command has to say besides its progress, such as preflight and firewall warnings.
+    fn set_up(&self, target: &Target<'_>, step: &str, script: &str, input: &str) -> Result<()> {
+        let script = resumable_step(step, &format!("export {}=1; {script}", output::QUIET_VARIABLE));
+        target
+            .remote
+            .run(&script, input)?
+            .lines()
+            .for_each(|line| self.say(target, line));
+        Ok(())
+    }
+
+    fn join(&self, control_plane: bool) -> Result<()> {
+        let role = if control_plane { "--control-plane" } else { "" };
+        let hosts = Vec::from_iter(
+            self.with(Action::Join)
+                .filter(|target| target.host.is_control_plane() == control_plane),
+        );
+        let staged_join = format!("PATH={STAGE_DIR}:$PATH keelson join");
+        let has_token_file = in_parallel(&hosts, |target| target.remote.has_flag(&staged_join, "--token-file"))?;
+        let has_json_tokens = self.leader.has_flag("keelson token create", "--output")?;
+        let mut joining = Vec::new();
+        for (target, has_token_file) in hosts.into_iter().zip(has_token_file) {
+            if has_token_file && has_json_tokens {
+                joining.push(target);
+            } else {
+                self.join_with_bundle(target)?;
+            }
+        }
+        if joining.is_empty() {
+            return Ok(());
+        }
+        let reply: Value = self
+            .leader
+            .query(&format!("keelson token create --output json --ttl 1h {role}"), "")?;
+        let [Some(server), Some(token), Some(ca)] =
+            ["server", "token", "ca"].map(|field| reply["join"][field].as_str())
+        else {
+            bail!("no join token was created");
+        };
+        let join = |target: &&Target<'_>| {
+            let script = format!(
+                "keelson join {} --ca {} --token-file - {role} --name {} --address {}",
+                ssh::quote(server),
+                ssh::quote(ca),
+                target.host.name,
+                target.host.address
+            );
+            self.set_up(target, "join", &script, token)?;
+            self.say(target, "joined");
+            Ok(())
+        };
+        // The store adds one member at a time.
+        let joined = match control_plane {
+            true => joining.iter().try_for_each(join),
+            false => in_parallel(&joining, join).map(drop),
+        };
+        let revoked = self.leader.run("keelson token delete \"$(cut -d. -f1)\"", token);
+        joined.and(revoked.map(drop))
+    }
+
+    /// Releases up to 0.2.0 take a token only on the command line, where every user of the host could read it.
+    fn join_with_bundle(&self, target: &Target<'_>) -> Result<()> {
+        let script = format!("{TEMPORARY_BUNDLE}; base64 -d >$bundle; keelson join $bundle");
+        self.set_up(target, "join", &script, &self.leader.issue_bundle(target.host)?)?;
+        self.say(target, "joined");
+        Ok(())
+    }
+
+    /// Without the pod network, nodes become Ready only after the operator has installed another.
+    fn wait_until_ready(&self) -> Result<()> {
+        let has_network = self.config.components.pod_network;
+        let state = if has_network { "Ready" } else { "registered" };
+        retry_for(READY_TIMEOUT, || {
+            let ClusterSummary { nodes, .. } = self.summary(self.leader, "keelson")?;
+            let names = self.hosts.iter().map(|target| target.host.name.as_str());
+            let waiting =
+                Vec::from_iter(names.filter(|name| nodes.get(*name).is_none_or(|is_ready| has_network && !is_ready)));
+            ensure!(
+                waiting.is_empty(),
+                "not {state}: {}; run `keelson status` there",
+                waiting.join(", ")
+            );
+            Ok(())
+        })?;
+        self.progress.step(format_args!("all hosts are {state}"));
+        Ok(())
+    }
+}

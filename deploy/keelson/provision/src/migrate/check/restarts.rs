@@ -1,0 +1,169 @@
+//! Names the pods that a migration would restart or replace. No I/O.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use diagnosis::Json;
+use keelson_core::cluster::workloads::{controller, is_static};
+use migration::{ImportIssue, ImportProblem};
+use serde_json::Value;
+
+use super::super::kubeadm::static_pod::CONTROL_PLANE_PODS;
+use super::super::objects::{Snapshot, qualified_name};
+use super::super::report::{Finding, Report};
+
+/// How long a switch may close the API of an ordinary cluster.
+const CLOSED_API_SECONDS: u64 = 30;
+const MAX_HOST_NAME: usize = 63;
+
+/// Whether it is one of kubeadm's own four, which Keelson replaces.
+pub fn is_control_plane_pod(pod: &Value) -> bool {
+    let node = pod["spec"]["nodeName"].text();
+    let is_named = |name: &&str| pod.name() == format!("{name}-{node}");
+    is_static(pod) && pod.namespace() == "kube-system" && CONTROL_PLANE_PODS.iter().any(is_named)
+}
+
+pub(super) fn check_static_pods(pods: &[Value], report: &mut Report) {
+    for pod in pods.iter().filter(|pod| is_static(pod) && !is_control_plane_pod(pod)) {
+        let reason = "each kubelet gives a static pod another UID";
+        report.restarts.insert(Finding::new(qualified_name(pod), reason));
+    }
+}
+
+/// Most leaders exit when they cannot renew their Lease for two thirds of its duration.
+pub(super) fn check_leaders(leases: &[Value], pods: &[Value], report: &mut Report) {
+    let mut pods_by_name: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
+    for pod in pods {
+        pods_by_name.entry(pod.name()).or_default().push(pod);
+    }
+    for lease in leases.iter().filter(|lease| lease.namespace() != "kube-node-lease") {
+        let seconds = lease["spec"]["leaseDurationSeconds"].as_u64().unwrap_or(u64::MAX) / 3 * 2;
+        if seconds > CLOSED_API_SECONDS {
+            continue;
+        }
+        // An identity is the pod's host name, usually with a suffix after `_` or `-`.
+        let holder = lease["spec"]["holderIdentity"].text();
+        let prefixes = holder.match_indices(['_', '-']).map(|(end, _)| &holder[..end]);
+        let names = prefixes.take_while(|name| name.len() <= MAX_HOST_NAME).chain([holder]);
+        let Some(namesakes) = names.filter_map(|name| pods_by_name.get(name)).last() else {
+            continue;
+        };
+        let neighbor = namesakes.iter().find(|pod| pod.namespace() == lease.namespace());
+        // The Lease may be in another namespace, such as kube-system.
+        for pod in neighbor.map_or(&namesakes[..], std::slice::from_ref) {
+            let name = qualified_name(lease);
+            let reason =
+                format!("it holds the Lease {name}, so it may exit if the API is closed for {seconds} seconds");
+            report.restarts.insert(Finding::new(qualified_name(pod), reason));
+        }
+    }
+}
+
+pub(super) fn check(snapshot: &Snapshot, pods: &[Value], issues: &[ImportIssue], report: &mut Report) -> Result<()> {
+    check_static_pods(pods, report);
+    check_leaders(&snapshot.objects("leases.coordination.k8s.io")?, pods, report);
+    let revisions = snapshot.objects("controllerrevisions.apps")?;
+    // A Deployment compares its template with its ReplicaSets', which get the same defaults. Revisions get none.
+    for resource in ["statefulsets.apps", "daemonsets.apps"] {
+        for workload in snapshot.objects(resource)? {
+            let name = qualified_name(&workload);
+            let gets_defaults = issues.iter().any(|issue| {
+                issue.problem == ImportProblem::TemplateChanged && issue.resource == resource && issue.object == name
+            });
+            let is_owned =
+                |object: &&Value| controller(object).is_some_and(|owner| owner["uid"] == workload["metadata"]["uid"]);
+            let template = without_empty_fields(&workload["spec"]["template"]);
+            let has_template =
+                |revision: &Value| without_empty_fields(&revision["data"]["spec"]["template"]) == template;
+            let has_revision = !gets_defaults && revisions.iter().filter(is_owned).any(has_template);
+            if has_revision || workload["spec"]["updateStrategy"]["type"] == "OnDelete" {
+                continue;
+            }
+            for pod in pods.iter().filter(is_owned) {
+                let reason = format!("{resource} {name} will roll out, because its revision lacks newer defaults");
+                report.restarts.insert(Finding::new(qualified_name(pod), reason));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Versions of Kubernetes differ in which unset fields they write into a revision.
+fn without_empty_fields(value: &Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            let set = fields
+                .iter()
+                .filter(|(name, value)| *name != "$patch" && !value.is_null());
+            set.map(|(name, value)| (name.clone(), without_empty_fields(value)))
+                .collect()
+        }
+        Value::Array(items) => items.iter().map(without_empty_fields).collect(),
+        other => other.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn leaders_with_short_leases_may_restart() {
+        let pods = [("a", "db"), ("b", "db"), ("a", "db-operator-1")]
+            .map(|(namespace, name)| json!({"metadata": {"namespace": namespace, "name": name}}));
+        for (namespace, holder, seconds, expected) in [
+            ("a", "db-operator-1_0b4c-77", 15, "a/db-operator-1"),
+            ("kube-system", "db-operator-1-external", 45, "a/db-operator-1"),
+            ("b", "db", 15, "b/db"),
+            ("kube-node-lease", "db", 40, ""),
+            ("a", "db-operator-1_0b4c-77", 60, ""),
+            ("a", "cp-1_0b4c-77", 15, ""),
+            ("a", "", 15, ""),
+        ] {
+            let spec = json!({"holderIdentity": holder, "leaseDurationSeconds": seconds});
+            let mut report = Report::default();
+            check_leaders(
+                &[json!({"metadata": {"namespace": namespace, "name": "lock"}, "spec": spec})],
+                &pods,
+                &mut report,
+            );
+            let subjects = Vec::from_iter(report.restarts.iter().map(|finding| finding.subject.as_str()));
+            assert_eq!(subjects.join(" "), expected, "{spec}");
+        }
+    }
+
+    #[test]
+    fn pods_are_replaced_only_if_no_revision_has_the_template() {
+        let owned = json!({"namespace": "a", "name": "db-0", "ownerReferences": [{"uid": "1", "controller": true}]});
+        let template = json!({"metadata": {}, "spec": {"dnsPolicy": "ClusterFirst"}});
+        let older = json!({"$patch": "replace", "metadata": {"creationTimestamp": null}, "spec": template["spec"]});
+        let defaulted = ImportIssue {
+            resource: "statefulsets.apps".into(),
+            object: "a/db".into(),
+            problem: ImportProblem::TemplateChanged,
+        };
+        for (revision, strategy, issues, expected) in [
+            (&older, "RollingUpdate", vec![], 0),
+            (&older, "RollingUpdate", vec![defaulted], 1),
+            (&json!({"metadata": {}, "spec": {}}), "RollingUpdate", vec![], 1),
+            (&json!({"metadata": {}, "spec": {}}), "OnDelete", vec![], 0),
+        ] {
+            let spec = json!({"template": template, "updateStrategy": {"type": strategy}});
+            let snapshot = Snapshot::of(&[
+                (
+                    "statefulsets.apps",
+                    json!([{"metadata": {"namespace": "a", "name": "db", "uid": "1"}, "spec": spec}]),
+                ),
+                (
+                    "controllerrevisions.apps",
+                    json!([{"metadata": owned, "data": {"spec": {"template": revision}}}]),
+                ),
+            ]);
+            let mut report = Report::default();
+            check(&snapshot, &[json!({"metadata": owned})], &issues, &mut report).expect("valid objects");
+            assert_eq!(report.restarts.len(), expected, "{revision} {strategy}");
+        }
+    }
+}

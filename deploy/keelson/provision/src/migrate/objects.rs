@@ -1,0 +1,276 @@
+//! Reads all objects of a cluster through its API. They stay in memory, because they include the Secrets.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use daemon::http_client::ResponseLimits;
+use diagnosis::Json;
+use keelson_core::cluster::api::{ApiClient, percent_encode};
+use migration::{ApiResource, Collection};
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+pub const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
+const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+/// Events expire within an hour, and the others are not stored.
+const SKIPPED_RESOURCES: [&str; 5] = [
+    "events",
+    "events.events.k8s.io",
+    "componentstatuses",
+    "nodes.metrics.k8s.io",
+    "pods.metrics.k8s.io",
+];
+const PAGE_SIZE: usize = 500;
+/// Room for a page of the largest objects.
+const PAGE_LIMITS: ResponseLimits = ResponseLimits {
+    time: Duration::from_secs(120),
+    size: 2 << 30,
+};
+
+pub struct Snapshot {
+    pub collections: Vec<Collection>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Consistency {
+    /// All resources at one revision, which the server keeps for a few minutes.
+    OneRevision,
+    Latest,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    metadata: Value,
+    items: Option<Vec<Box<RawValue>>>,
+}
+
+/// A client for [`discover`] and [`Snapshot::read`].
+pub async fn connect(api: &ApiClient) -> Result<ApiClient> {
+    let mut api = api.pinned("/version").await?;
+    api.limits = PAGE_LIMITS;
+    Ok(api)
+}
+
+pub fn is_built_in(resource: &ApiResource) -> bool {
+    api::resources::all().iter().any(|info| {
+        info.group == resource.group && info.version == resource.version && info.resource == resource.plural
+    })
+}
+
+/// The resources that the API server stores itself, the custom ones last.
+pub async fn discover(api: &ApiClient) -> Result<Vec<ApiResource>> {
+    let services = api.list("/apis/apiregistration.k8s.io/v1/apiservices", "").await?;
+    let aggregated = services.iter().filter(|service| service["spec"]["service"].is_object());
+    let aggregated = BTreeSet::from_iter(aggregated.map(Json::name));
+    let definitions = api.list(CRDS_PATH, "").await?;
+    let custom = Vec::from_iter(definitions.iter().filter_map(custom_resource));
+    let custom_groups = BTreeSet::from_iter(definitions.iter().map(|crd| crd["spec"]["group"].text()));
+
+    let groups = api.get("/apis").await?;
+    let mut versions = vec![("", "v1")];
+    for group in groups["groups"].items() {
+        let name = group["name"].text();
+        let has_built_in_resources = api::resources::all().iter().any(|info| info.group == name);
+        if has_built_in_resources || !custom_groups.contains(name) {
+            let served = group["versions"].items().iter();
+            versions.extend(served.map(|version| (name, version["version"].text())));
+        }
+    }
+    versions.retain(|(group, version)| !aggregated.contains(format!("{version}.{group}").as_str()));
+
+    let mut resources: Vec<ApiResource> = Vec::new();
+    for (group, version) in versions {
+        for resource in listable_resources(group, version, &api.get(&version_path(group, version)).await?) {
+            // Versions are listed in the server's order of preference.
+            match resources.iter_mut().find(|other| other.name() == resource.name()) {
+                Some(other) if !is_built_in(other) && is_built_in(&resource) => *other = resource,
+                Some(_) => (),
+                None => resources.push(resource),
+            }
+        }
+    }
+    resources.retain(|resource| !custom.iter().any(|other| other.name() == resource.name()));
+    resources.extend(custom);
+    Ok(resources)
+}
+
+fn version_path(group: &str, version: &str) -> String {
+    match group {
+        "" => format!("/api/{version}"),
+        _ => format!("/apis/{group}/{version}"),
+    }
+}
+
+fn listable_resources(group: &str, version: &str, document: &Value) -> Vec<ApiResource> {
+    let entries = document["resources"].items().iter();
+    entries
+        .filter(|entry| entry["verbs"].items().iter().any(|verb| verb == "list"))
+        .map(|entry| ApiResource {
+            group: group.to_owned(),
+            version: version.to_owned(),
+            plural: entry["name"].text().to_owned(),
+            kind: entry["kind"].text().to_owned(),
+        })
+        .filter(|resource| !SKIPPED_RESOURCES.contains(&resource.name().as_str()))
+        .collect()
+}
+
+/// In its storage version if that is served, which needs the fewest conversions. `None` if it cannot be read.
+pub fn custom_resource(crd: &Value) -> Option<ApiResource> {
+    let served = crd["spec"]["versions"].items().iter();
+    let version = served
+        .filter(|version| version["served"] == true)
+        .min_by_key(|version| version["storage"] != true)?;
+    (crd.condition("Established")["status"] == "True").then(|| ApiResource {
+        group: crd["spec"]["group"].text().to_owned(),
+        version: version["name"].text().to_owned(),
+        plural: crd["spec"]["names"]["plural"].text().to_owned(),
+        kind: crd["spec"]["names"]["kind"].text().to_owned(),
+    })
+}
+
+impl Snapshot {
+    pub async fn read(api: &ApiClient, resources: &[ApiResource], consistency: Consistency) -> Result<Self> {
+        let mut revision = None;
+        let mut collections = Vec::new();
+        for resource in resources {
+            let (items, listed_at) = read_collection(api, resource, revision.as_deref())
+                .await
+                .with_context(|| format!("cannot list {}", resource.name()))?;
+            if consistency == Consistency::OneRevision {
+                revision.get_or_insert(listed_at);
+            }
+            collections.push(Collection {
+                resource: resource.clone(),
+                items,
+            });
+        }
+        Ok(Self { collections })
+    }
+
+    pub fn resources(&self) -> Vec<ApiResource> {
+        let collections = self.collections.iter();
+        collections.map(|collection| collection.resource.clone()).collect()
+    }
+
+    pub fn object_count(&self) -> usize {
+        self.collections.iter().map(|collection| collection.items.len()).sum()
+    }
+
+    /// The objects of the resource with this [`ApiResource::name`].
+    pub fn objects(&self, name: &str) -> Result<Vec<Value>> {
+        let matching = self.collections.iter();
+        let items = matching
+            .filter(|collection| collection.resource.name() == name)
+            .flat_map(|collection| &collection.items);
+        items.map(|item| parse(item)).collect()
+    }
+
+    /// Removes the objects for which `is_unwanted` holds. It gets only their metadata.
+    pub fn remove(&mut self, is_unwanted: impl Fn(&ApiResource, &Value) -> bool) {
+        #[derive(Deserialize, Default)]
+        struct MetadataOnly {
+            metadata: Value,
+        }
+        for Collection { resource, items } in &mut self.collections {
+            items.retain(|item| {
+                let object: MetadataOnly = serde_json::from_str(item.get()).unwrap_or_default();
+                !is_unwanted(resource, &object.metadata)
+            });
+        }
+    }
+
+    #[cfg(test)]
+    pub fn of(collections: &[(&str, Value)]) -> Self {
+        let collection = |(name, objects): &(&str, Value)| {
+            let (plural, group) = name.split_once('.').unwrap_or((name, ""));
+            let resource = ApiResource {
+                group: group.into(),
+                version: "v1".into(),
+                plural: plural.into(),
+                kind: String::new(),
+            };
+            let items = serde_json::from_str(&objects.to_string()).expect("a list");
+            Collection { resource, items }
+        };
+        Self {
+            collections: collections.iter().map(collection).collect(),
+        }
+    }
+}
+
+pub fn parse(item: &RawValue) -> Result<Value> {
+    serde_json::from_str(item.get()).context("cannot parse an object")
+}
+
+/// Returns the objects and the revision of the list.
+async fn read_collection(
+    api: &ApiClient,
+    resource: &ApiResource,
+    revision: Option<&str>,
+) -> Result<(Vec<Box<RawValue>>, String)> {
+    let path = version_path(&resource.group, &resource.version);
+    let path = format!("{path}/{}?limit={PAGE_SIZE}", resource.plural);
+    let mut query = revision.map_or_else(String::new, |revision| {
+        format!("&resourceVersion={revision}&resourceVersionMatch=Exact")
+    });
+    let mut items = Vec::new();
+    loop {
+        let page: Page = serde_json::from_slice(&api.read(&format!("{path}{query}")).await?)?;
+        items.extend(page.items.into_iter().flatten());
+        match page.metadata["continue"].text() {
+            "" => return Ok((items, page.metadata["resourceVersion"].text().to_owned())),
+            token => query = format!("&continue={}", percent_encode(token)),
+        }
+    }
+}
+
+/// Whether an API server creates and deletes the object by itself, so that it is not copied.
+pub fn belongs_to_server(resource: &ApiResource, metadata: &Value) -> bool {
+    let has_label = |key: &str| metadata["labels"].get(key).is_some();
+    match (resource.group.as_str(), resource.plural.as_str()) {
+        ("apiregistration.k8s.io", "apiservices") => has_label("kube-aggregator.kubernetes.io/automanaged"),
+        ("coordination.k8s.io", "leases") => {
+            metadata["namespace"] == "kube-system" && has_label("apiserver.kubernetes.io/identity")
+        }
+        ("flowcontrol.apiserver.k8s.io", _) => metadata["annotations"]["apf.kubernetes.io/autoupdate-spec"] == "true",
+        _ => false,
+    }
+}
+
+/// `namespace/name`, or the name alone.
+pub fn qualified_name(object: &Value) -> String {
+    match object.namespace() {
+        "" => object.name().to_owned(),
+        namespace => format!("{namespace}/{}", object.name()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn custom_resources_are_read_in_their_storage_version_if_it_is_served() {
+        for (versions, expected) in [
+            ([(true, false), (true, true)], Some("v2")),
+            ([(true, false), (false, true)], Some("v1")),
+            ([(false, false), (false, true)], None),
+        ] {
+            let versions = versions.iter().zip(["v1", "v2"]);
+            let versions = Value::from_iter(
+                versions.map(|((served, storage), name)| json!({"name": name, "served": served, "storage": storage})),
+            );
+            let crd = json!({
+                "spec": {"versions": versions},
+                "status": {"conditions": [{"type": "Established", "status": "True"}]},
+            });
+            let version = custom_resource(&crd).map(|resource| resource.version);
+            assert_eq!(version.as_deref(), expected);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Checks a node before and after its kubelet is switched.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use diagnosis::Json;
+use keelson_core::cluster::api::ApiClient;
+use keelson_core::cluster::rollout::retry;
+use keelson_core::cluster::workloads::{
+    Baseline, OBSERVATION_PERIOD, WorkloadsFlag, has_condition, is_static, pods_on,
+};
+use keelson_core::config::ClusterConfig;
+use serde_json::Value;
+
+use super::check::drains;
+use super::objects::qualified_name;
+use super::plan::Direction;
+use super::report::{Report, abbreviated};
+
+/// A load balancer may take this long to notice an API server that has started or stopped.
+const API_TIMEOUT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
+
+pub async fn ensure_drained(api: &ApiClient, config: &ClusterConfig, node: &str, direction: Direction) -> Result<()> {
+    let read = async || {
+        Ok((
+            pods_on(api, node).await?,
+            api.list("/api/v1/persistentvolumes", "").await?,
+        ))
+    };
+    let (pods, volumes) = retry(API_TIMEOUT, read).await?;
+    let mut report = Report::default();
+    drains::check(config, direction, &pods, &volumes, &mut report);
+    report.print();
+    ensure!(
+        report.drains.is_empty(),
+        "{node} needs a drain: run `kubectl drain {node} --ignore-daemonsets`, and uncordon it after its switch; if only pods of DaemonSets remain, add --skip-drain {node} and delete them afterwards"
+    );
+    Ok(())
+}
+
+pub struct NodeBeforeSwitch {
+    baseline: Baseline,
+    /// The container IDs of the Ready pods, by their UID.
+    containers: BTreeMap<String, Vec<Value>>,
+}
+
+impl NodeBeforeSwitch {
+    pub async fn read(api: &ApiClient, node: &str) -> Result<Self> {
+        let read = async || Ok((pods_on(api, node).await?, Baseline::take(api, node).await?));
+        let (pods, baseline) = retry(API_TIMEOUT, read).await?;
+        let stable = pods.iter().filter(|pod| has_condition(pod, "Ready") && !is_static(pod));
+        let containers = stable.map(|pod| (pod["metadata"]["uid"].text().to_owned(), container_ids(pod)));
+        Ok(Self {
+            baseline,
+            containers: containers.collect(),
+        })
+    }
+
+    /// Waits until the other kubelet reports the node as Ready, and fails if that has harmed its pods.
+    pub async fn verify(&self, api: &ApiClient, direction: Direction, flags: &WorkloadsFlag) -> Result<()> {
+        let name = &self.baseline.node;
+        retry(READY_TIMEOUT, async || {
+            let node = api.get(&format!("/api/v1/nodes/{name}")).await?;
+            let is_keelson = node["status"]["nodeInfo"]["kubeletVersion"].text().contains("keelson");
+            ensure!(
+                is_keelson == (direction == Direction::ToKeelson) && has_condition(&node, "Ready"),
+                "{name} is not Ready with its new kubelet; see `journalctl -u kubelet` there"
+            );
+            Ok(())
+        })
+        .await?;
+        if flags.ignore_workloads {
+            return Ok(());
+        }
+        tokio::time::sleep(OBSERVATION_PERIOD).await;
+        self.baseline.check(api, flags).await?;
+        let pods = retry(API_TIMEOUT, async || pods_on(api, name).await).await?;
+        let has_restarted = |pod: &&Value| {
+            let before = self.containers.get(pod["metadata"]["uid"].text());
+            !flags.ignores(pod) && before.is_some_and(|before| *before != container_ids(pod))
+        };
+        let restarted = Vec::from_iter(pods.iter().filter(has_restarted).map(qualified_name));
+        ensure!(
+            restarted.is_empty(),
+            "{name} is switched, but containers of {} have restarted; find out why before you continue",
+            abbreviated(&restarted)
+        );
+        Ok(())
+    }
+}
+
+fn container_ids(pod: &Value) -> Vec<Value> {
+    let mut ids = Vec::from_iter(
+        pod["status"]["containerStatuses"]
+            .items()
+            .iter()
+            .map(|status| status["containerID"].clone()),
+    );
+    ids.sort_by(|a, b| a.text().cmp(b.text()));
+    ids
+}

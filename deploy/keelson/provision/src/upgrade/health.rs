@@ -1,0 +1,164 @@
+//! Checks that a daemon is healthy after a restart.
+
+use std::net::SocketAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail};
+use jiff::Timestamp;
+use keelson_core::cluster::api::ApiClient;
+use keelson_core::cluster::nodes;
+use keelson_core::node;
+use keelson_core::node::bundle::NodeDescription;
+use keelson_core::release::component::UpgradeComponent;
+use keelson_core::system::block_on;
+use semver::Version;
+use serde_json::Value;
+
+use super::installed::{InstalledComponent, UnitStatus};
+
+/// How long a daemon may take to become healthy.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long it must then stay healthy, because some failures appear only under load.
+const STABILITY_PERIOD: Duration = Duration::from_secs(5);
+const API_PORT: u16 = 6443;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits until a daemon that was started after `start` is healthy.
+///
+/// # Errors
+///
+/// If it crashes or stays unhealthy.
+pub fn wait_until_healthy(
+    component: UpgradeComponent,
+    installed: &InstalledComponent,
+    node: &NodeDescription,
+    start: Timestamp,
+) -> Result<()> {
+    let restarts = UnitStatus::read(component)?.restarts;
+    let begin = Instant::now();
+    let mut well_since = None;
+    loop {
+        let unit = UnitStatus::read(component)?;
+        if unit.restarts > restarts {
+            bail!("the daemon exited and was restarted (see `journalctl -u {component}`)");
+        }
+        match check_health(component, &unit, installed, node, start) {
+            Ok(()) if well_since.get_or_insert_with(Instant::now).elapsed() >= STABILITY_PERIOD => return Ok(()),
+            Ok(()) => {}
+            Err(error) if begin.elapsed() > HEALTH_TIMEOUT => return Err(error),
+            Err(_) => well_since = None,
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn check_health(
+    component: UpgradeComponent,
+    unit: &UnitStatus,
+    installed: &InstalledComponent,
+    node: &NodeDescription,
+    start: Timestamp,
+) -> Result<()> {
+    if !unit.is_active || !unit.runs_binary(&installed.program) {
+        return Err(anyhow!("the daemon is not running (see `journalctl -u {component}`)"));
+    }
+    let api = node::client_as("kubelet")?;
+    match component {
+        UpgradeComponent::KubeApiserver => block_on(api.at(SocketAddr::new(node.address, API_PORT)).read("/readyz"))?
+            .map(drop)
+            .context("/readyz"),
+        UpgradeComponent::Kubelet => block_on(check_node(&api, &node.name, start))?,
+        _ => Ok(()),
+    }
+}
+
+/// Fails unless this node's kubelet has reported since `start` and the node is ready.
+async fn check_node(api: &ApiClient, name: &str, start: Timestamp) -> Result<()> {
+    let lease = api
+        .get(&format!(
+            "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{name}"
+        ))
+        .await?;
+    check_node_status(&lease, &api.get(&format!("/api/v1/nodes/{name}")).await?, start)
+}
+
+/// The API servers on other nodes, with their versions. Unreachable ones are skipped, since they run nothing that could
+/// be too old.
+pub async fn other_servers(node: &NodeDescription) -> Result<Vec<(String, Version)>> {
+    let api = node::client_as("kubelet")?;
+    let mut versions = Vec::new();
+    for address in nodes::servers(&api.get(nodes::API_ENDPOINTS_PATH).await?) {
+        let server = SocketAddr::new(address, API_PORT).to_string();
+        if address != node.address
+            && let Ok(response) = api.at(&server).get("/version").await
+        {
+            versions.extend(keelson_version(&response).map(|version| (server, version)));
+        }
+    }
+    Ok(versions)
+}
+
+fn check_node_status(lease: &Value, node: &Value, start: Timestamp) -> Result<()> {
+    let renewed = lease["spec"]["renewTime"]
+        .as_str()
+        .and_then(|time| time.parse::<Timestamp>().ok());
+    if renewed.is_none_or(|renewed| renewed < start) {
+        return Err(anyhow!("the kubelet has not reported its status yet"));
+    }
+    let conditions = node["status"]["conditions"]
+        .as_array()
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    match conditions.iter().find(|condition| condition["type"] == "Ready") {
+        Some(ready) if ready["status"] == "True" => Ok(()),
+        Some(ready) => Err(anyhow!(
+            "the node is not ready: {}",
+            ready["message"].as_str().unwrap_or_default()
+        )),
+        None => Err(anyhow!("the node is not ready")),
+    }
+}
+
+/// The Keelson version in a `/version` response: `v1.35.0+keelson-0.1.0`.
+fn keelson_version(response: &Value) -> Option<Version> {
+    response["gitVersion"].as_str()?.split_once("+keelson-")?.1.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn node_is_ready_only_after_the_new_kubelet_reports() {
+        let start: Timestamp = "2026-01-01T10:00:00Z".parse().expect("a time");
+        let lease = |time: &str| json!({"spec": {"renewTime": time}});
+        let node = |ready: &str| json!({"status": {"conditions": [{"type": "Ready", "status": ready, "message": "no runtime"}]}});
+        for (renewed, ready, expected_error) in [
+            ("2026-01-01T10:00:00.250000Z", "True", None),
+            ("2026-01-01T09:59:59.900000Z", "True", Some("not reported")),
+            ("2026-01-01T10:00:01.000000Z", "False", Some("no runtime")),
+        ] {
+            let judged = check_node_status(&lease(renewed), &node(ready), start).map_err(|error| error.to_string());
+            match expected_error {
+                None => assert_eq!(judged, Ok(())),
+                Some(expected_error) => assert!(
+                    judged.is_err_and(|error| error.contains(expected_error)),
+                    "{expected_error}"
+                ),
+            }
+        }
+        assert!(check_node_status(&lease("2026-01-01T10:00:01Z"), &json!({}), start).is_err());
+    }
+
+    #[test]
+    fn keelson_version_is_parsed_from_git_version() {
+        assert_eq!(
+            keelson_version(&json!({"gitVersion": "v1.35.0+keelson-0.2.1"})),
+            Some(Version::new(0, 2, 1))
+        );
+        assert_eq!(keelson_version(&json!({"gitVersion": "v1.35.0"})), None);
+    }
+}
