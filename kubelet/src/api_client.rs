@@ -2,13 +2,9 @@
 //! ConfigMaps and Secrets.
 
 use crate::checkpoint::ObjectCheckpoint;
-use crate::cluster::{ClusterApi, ClusterApiError, EventKind};
 use crate::freshness::{Freshness, PodFreshness};
 use crate::lazy_cache::LazyCache;
 use crate::object_cache::{InsertOutcome, ObjectCache};
-use crate::references::PodReferences;
-use crate::volumes::creation;
-use crate::volumes::tokens::account_name;
 use api::authentication::v1::TokenRequest;
 use api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
 use api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service, ServiceAccount};
@@ -20,6 +16,10 @@ use api::{Object, ObjectKey};
 use async_trait::async_trait;
 use client::events::reference;
 use client::{Cache, Client, DeleteParams, EventRecorder, EventType, ListParams, Patch};
+use kubelet_base::cluster::{ClusterApi, ClusterApiError, EventKind};
+use kubelet_pods::references::PodReferences;
+use kubelet_volumes::creation;
+use kubelet_volumes::tokens::account_name;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;

@@ -2,22 +2,22 @@
 //! running.
 
 use crate::checkpoint::ObjectCheckpoint;
-use crate::cluster::ClusterApi;
 use crate::gc::GarbageCollector;
-use crate::manifests::mirrors::MirrorPodManager;
-use crate::metrics::Metrics;
-use crate::pods::PodManager;
-use crate::pods::source::{from_api, is_mirror};
-use crate::pods::status_writer::PodStatusWriter;
-use crate::runtime::cgroups::CgroupManager;
-use crate::volumes::copy::jobs::CopyJobs;
-use crate::volumes::copy::reserve::DiskThresholds;
-use crate::volumes::moves::VolumeMover;
-use crate::volumes::{NodeVolumes, reconciler};
 use api::Object as _;
 use api::core::v1::{Node, Pod, Service};
 use client::{Cache, Client, Event, Informer, ListParams};
 use daemon::{Shutdown, tasks};
+use kubelet_base::cluster::ClusterApi;
+use kubelet_base::metrics::Metrics;
+use kubelet_base::pod_source::{from_api, is_mirror};
+use kubelet_base::runtime::cgroups::CgroupManager;
+use kubelet_pods::PodManager;
+use kubelet_pods::manifests::mirrors::MirrorPodManager;
+use kubelet_pods::status_writer::PodStatusWriter;
+use kubelet_volumes::copy::jobs::CopyJobs;
+use kubelet_volumes::copy::reserve::DiskThresholds;
+use kubelet_volumes::moves::VolumeMover;
+use kubelet_volumes::{NodeVolumes, reconciler};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,7 +154,7 @@ impl ApiPodSource {
         let (pods, mirrors, checkpoint) = (self.pods.clone(), self.mirrors.clone(), self.checkpoint.clone());
         let statuses = self.statuses.clone();
         Informer::<Pod>::new(&self.client, &self.own_pods())
-            .transform(crate::pods::admit::size::truncate)
+            .transform(kubelet_pods::admit::size::truncate)
             .on_event(move |event| match track(&statuses, event) {
                 Event::Deleted(pod) if is_mirror(pod) => mirrors.observe_deletion(pod),
                 event if is_mirror(event.object()) => mirrors.observe(event.object().clone()),

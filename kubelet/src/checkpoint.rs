@@ -3,7 +3,6 @@
 //!
 //! It includes Secrets, so it is kept on a tmpfs and lost on reboot. It exists as long as the node has pods.
 
-use crate::volumes;
 use api::{Object, ObjectKey};
 use daemon::failure_log::FailureLog;
 use nix::mount::{MntFlags, umount2};
@@ -48,10 +47,10 @@ impl ObjectCheckpoint {
         }
     }
 
-    fn try_store<K: Object>(&self, key: &ObjectKey, object: Option<&K>) -> Result<(), volumes::VolumeError> {
+    fn try_store<K: Object>(&self, key: &ObjectKey, object: Option<&K>) -> Result<(), kubelet_volumes::VolumeError> {
         let mut is_mounted = self.is_mounted.lock();
         if !*is_mounted {
-            volumes::mount_private_tmpfs(&self.directory)?;
+            kubelet_volumes::mount_private_tmpfs(&self.directory)?;
             *is_mounted = true;
         }
         let path = self.object_path::<K>(key);
@@ -63,7 +62,7 @@ impl ObjectCheckpoint {
         let written = create_dir_all(path.parent().unwrap_or(&path))
             .and_then(|()| write(&new, text))
             .and_then(|()| rename(&new, &path));
-        written.map_err(|source| volumes::VolumeError::Io {
+        written.map_err(|source| kubelet_volumes::VolumeError::Io {
             operation: "write",
             path,
             source,

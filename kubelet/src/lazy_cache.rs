@@ -1,10 +1,10 @@
 //! An informer that starts on first use, so that a node whose pods do not need a resource never watches it, and works
 //! with an API server that does not serve it.
 
-use crate::cluster::ClusterApiError;
 use api::Object;
 use client::{Cache, Client, Informer, ListParams};
 use daemon::Shutdown;
+use kubelet_base::cluster::ClusterApiError;
 use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -29,5 +29,5 @@ fn write_pause_image(file: &Path) -> anyhow::Result<()> {
         Some("-") => Box::new(std::io::stdout()),
         _ => Box::new(std::fs::File::create(file).with_context(|| format!("cannot create {}", file.display()))?),
     };
-    kubelet::pause::write_image(out).context("cannot write the pause image")
+    kubelet_base::pause::write_image(out).context("cannot write the pause image")
 }

@@ -1,8 +1,8 @@
 //! Volumes of the class `standard` on file systems that hold them to their size. Needs root, a loop device and a kernel with project quotas.
 
 use anyhow::Context as _;
-use kubelet::node::machine_info::FsSpace;
-use kubelet::volumes::provisioned::ProvisionedVolume;
+use kubelet_base::file_system::FsSpace;
+use kubelet_volumes::provisioned::ProvisionedVolume;
 use nix::mount::{MntFlags, umount2};
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -5,6 +5,7 @@ use super::override_flags::OverrideFlags;
 use super::{restrictions, unsupported};
 use daemon::config::{ConfigError, deserialize_lenient, remove_nulls};
 use jiff::SignedDuration;
+use kubelet_base::runtime::driver::CgroupDriver;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -277,16 +278,6 @@ pub struct ShutdownGracePeriodByPodPriority {
     /// Applies from this priority up to the next entry's.
     pub priority: i32,
     pub shutdown_grace_period_seconds: u64,
-}
-
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
-#[serde(rename_all = "lowercase")]
-pub enum CgroupDriver {
-    /// The kubelet writes to the cgroup file system directly.
-    #[default]
-    Cgroupfs,
-    /// systemd manages cgroups for the kubelet and the container runtime.
-    Systemd,
 }
 
 impl Default for KubeletConfiguration {

@@ -1,29 +1,32 @@
 //! Flags and the KubeletConfiguration file, merged into [`KubeletSettings`].
 
-pub mod cpus;
 mod drop_ins;
 mod duration;
 mod file;
 mod override_flags;
+mod pinning;
 mod policies;
 mod restrictions;
 mod unsupported;
 
-use crate::credential_providers::{self, config::ProviderConfig};
-use crate::eviction::{EvictionConfig, threshold};
+use crate::eviction::EvictionConfig;
 use crate::gc;
-use crate::manifests::remote::{self, StaticPodUrl};
-use crate::shutdown::plan::{self, ShutdownPeriods};
 use daemon::config::ConfigError;
 use jiff::SignedDuration;
+use kubelet_base::cpus;
+use kubelet_base::threshold;
+use kubelet_pods::credential_providers;
+use kubelet_pods::credential_providers::config::ProviderConfig;
+use kubelet_pods::manifests::remote::{self, StaticPodUrl};
+use kubelet_pods::node_address::SecondaryNodeIp;
+use kubelet_pods::shutdown::plan::{self, ShutdownPeriods};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 pub use file::{
-    CgroupDriver, KubeletAnonymousAuthentication, KubeletAuthentication, KubeletAuthorization,
-    KubeletAuthorizationMode, KubeletConfiguration, KubeletWebhookAuthentication, KubeletWebhookAuthorization,
-    KubeletX509Authentication,
+    KubeletAnonymousAuthentication, KubeletAuthentication, KubeletAuthorization, KubeletAuthorizationMode,
+    KubeletConfiguration, KubeletWebhookAuthentication, KubeletWebhookAuthorization, KubeletX509Authentication,
 };
 pub use override_flags::OverrideFlags;
 
@@ -405,14 +408,6 @@ fn validate_serving(file: &KubeletConfiguration) -> Result<(), ConfigError> {
     Ok(())
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SecondaryNodeIp {
-    pub ip: IpAddr,
-    /// Whether it was set explicitly. A detected address is used only if the node's pods have that family too:
-    /// dual-stack hosts do not make a dual-stack cluster.
-    pub is_given: bool,
-}
-
 /// The node's addresses from `--node-ip`, detecting any that are missing.
 fn node_addresses(configured: &[IpAddr]) -> Result<(IpAddr, Option<SecondaryNodeIp>), ConfigError> {
     let usage = |text: &str| ConfigError::Usage(format!("--node-ip: {text}"));
@@ -447,6 +442,7 @@ fn detect_secondary_ip(first: IpAddr) -> Option<SecondaryNodeIp> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kubelet_base::runtime::driver::CgroupDriver;
 
     #[test]
     fn config_errors_are_one_line() -> anyhow::Result<()> {

@@ -249,7 +249,8 @@ fn set_key(document: &mut Map<String, Value>, key: &str, value: Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{CgroupDriver, Flags, KubeletAuthorizationMode, KubeletSettings};
+    use crate::config::{Flags, KubeletAuthorizationMode, KubeletSettings};
+    use kubelet_base::runtime::driver::CgroupDriver;
 
     fn load(flags: &[&str]) -> Result<KubeletSettings, String> {
         let all = [

@@ -2,10 +2,11 @@
 //! reported and has its default, instead of keeping the kubelet from starting.
 
 use super::KubeletConfiguration;
-use crate::pinning::PinningPolicy;
-use crate::runtime::memory_qos::MemoryQos;
-use crate::runtime::pull_records::ImageVerificationPolicy;
+use super::pinning::parse_policy;
 use api::features::Feature;
+use kubelet_base::pinning::PinningPolicy;
+use kubelet_base::runtime::memory_qos::MemoryQos;
+use kubelet_base::runtime::pull_records::ImageVerificationPolicy;
 use std::time::Duration;
 
 /// The number of IDs in a user namespace is a multiple of this.
@@ -25,7 +26,7 @@ impl NodePolicies {
     /// Adds the keys that it has to ignore to `ignored`, each with what was expected.
     pub(super) fn new(file: &KubeletConfiguration, ignored: &mut Vec<String>) -> Self {
         let mut policies = Self {
-            pinning: PinningPolicy::new(file, ignored),
+            pinning: parse_policy(file, ignored),
             ..Self::default()
         };
         let mut ignore = |what: &str| ignored.push(what.to_owned());

@@ -1,7 +1,7 @@
 //! Evaluates observations against thresholds and earlier state, giving the node's conditions and what to reclaim. Pure.
 
-use super::threshold::{EvictionSignal, EvictionThreshold, PressureCondition};
 use jiff::{SignedDuration, Timestamp};
+use kubelet_base::threshold::{EvictionSignal, EvictionThreshold, PressureCondition};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,8 +88,8 @@ pub(crate) fn evaluate_thresholds(
 
 #[cfg(test)]
 mod tests {
-    use super::super::threshold::ThresholdValue;
     use super::*;
+    use kubelet_base::threshold::ThresholdValue;
     use std::time::Duration;
 
     const MEMORY: EvictionThreshold = EvictionThreshold {

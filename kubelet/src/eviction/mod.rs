@@ -4,29 +4,28 @@
 
 pub(crate) mod evaluate;
 pub(crate) mod rank;
-pub mod threshold;
 
-use crate::clock::monotonic_now;
-use crate::cluster::{ClusterApi, EventKind};
 use crate::gc::GarbageCollector;
-use crate::isolation::{KeyedSemaphore, catch_panic};
-use crate::metrics::Metrics;
-use crate::node::machine_info::FsSpace;
-use crate::pods::{AdmittedPods, PodEviction, PodWorkers};
-use crate::stats::dir_usage::DiskUsage;
-use crate::stats::{self, StatsDetail, StatsProvider, StatsSnapshot, cgroup, machine};
+use crate::stats::{StatsDetail, StatsProvider, StatsSnapshot, cgroup, machine};
 use anyhow::Context as _;
 use api::Object as _;
 use api::core::v1::Pod;
 use daemon::failure_log::FailureLog;
 use evaluate::{SignalObservation, SignalObservations, ThresholdHistory};
 use jiff::SignedDuration;
+use kubelet_base::clock::monotonic_now;
+use kubelet_base::cluster::{ClusterApi, EventKind};
+use kubelet_base::dir_usage::DiskUsage;
+use kubelet_base::file_system::{FsSpace, on_different_file_systems};
+use kubelet_base::isolation::{KeyedSemaphore, catch_panic};
+use kubelet_base::metrics::Metrics;
+use kubelet_base::threshold::{EvictionSignal, EvictionThreshold, PressureCondition};
+use kubelet_pods::{AdmittedPods, PodEviction, PodWorkers};
 use rank::{EvictionCandidate, PodEvictionUsage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use threshold::{EvictionSignal, EvictionThreshold, PressureCondition};
 use tokio::sync::watch as channel;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -129,7 +128,7 @@ impl EvictionManager {
     async fn find_image_fs(&self) -> Option<ImageFsLocation> {
         let path = self.stats.runtime.image_fs_path().await?;
         Some(ImageFsLocation {
-            is_dedicated: stats::on_different_file_systems(&path, &self.stats.root),
+            is_dedicated: on_different_file_systems(&path, &self.stats.root),
             path,
         })
     }

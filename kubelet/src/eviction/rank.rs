@@ -1,16 +1,14 @@
 //! Ranks pods for eviction and builds the eviction message. Pure.
 
 use super::evaluate::SignalObservation;
-use super::threshold::{EvictionSignal, EvictionThreshold};
-use crate::runtime::resources::pod_totals;
-use crate::stats::dir_usage::DiskUsage;
 use api::core::v1::Pod;
 use api::quantity::Quantity;
+use kubelet_base::dir_usage::DiskUsage;
+use kubelet_base::priority::is_critical;
+use kubelet_base::runtime::resources::pod_totals;
+use kubelet_base::threshold::{EvictionSignal, EvictionThreshold};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-
-/// The lowest priority of a critical pod.
-pub(crate) const SYSTEM_CRITICAL: i32 = 2_000_000_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PodEvictionUsage {
@@ -28,12 +26,6 @@ pub(crate) struct PodEvictionUsage {
 
 /// A running pod and its usage, if known.
 pub(crate) type EvictionCandidate<'a> = (&'a Pod, Option<&'a PodEvictionUsage>);
-
-/// Whether a pod is exempt from eviction. Includes static pods, which would never be recreated.
-pub(crate) fn is_critical(pod: &Pod) -> bool {
-    let is_own = crate::pods::source::is_static(pod) || crate::pods::source::is_mirror(pod);
-    is_own || pod.spec.as_ref().and_then(|spec| spec.priority) >= Some(SYSTEM_CRITICAL)
-}
 
 /// Picks the non-critical pod to evict: pods without stats first, then those above their requests, then by lowest
 /// priority, then by highest usage.
@@ -88,7 +80,7 @@ pub(crate) fn eviction_message(
         shown(floor),
         shown(available)
     ));
-    for container in crate::runtime::resources::all_containers(pod) {
+    for container in kubelet_base::runtime::resources::all_containers(pod) {
         let Some((memory, disk)) = used.and_then(|used| used.containers.get(&container.name)) else {
             continue;
         };
@@ -119,9 +111,10 @@ pub(crate) fn eviction_message(
 
 #[cfg(test)]
 mod tests {
-    use super::super::threshold::ThresholdValue;
     use super::*;
     use api::Object as _;
+    use kubelet_base::priority::SYSTEM_CRITICAL;
+    use kubelet_base::threshold::ThresholdValue;
     use std::time::Duration;
 
     fn pod(name: &str, priority: i32, memory: &str) -> Pod {

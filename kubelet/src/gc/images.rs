@@ -2,14 +2,14 @@
 //! than the maximum age.
 
 use super::failures::ErrorCollector;
-use crate::clock::monotonic_now;
-use crate::metrics::Metrics;
-use crate::node::machine_info::FsSpace;
-use crate::runtime::CriClient;
-use crate::runtime::images::ImagePuller as Puller;
-use crate::volumes::NodeVolumes;
 use anyhow::Context as _;
 use jiff::{SignedDuration, Timestamp};
+use kubelet_base::clock::monotonic_now;
+use kubelet_base::file_system::FsSpace;
+use kubelet_base::metrics::Metrics;
+use kubelet_base::runtime::CriClient;
+use kubelet_base::runtime::images::ImagePuller as Puller;
+use kubelet_volumes::NodeVolumes;
 use proto::cri;
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -194,7 +194,7 @@ fn is_used(image: &cri::Image, used: &BTreeSet<String>) -> bool {
     image.pinned
         // An image that did not come from a registry cannot be pulled again.
         || (image.repo_digests.is_empty() && image.repo_tags != [check_pod::IMAGE])
-        || image.repo_tags.iter().any(|tag| tag == crate::pause::IMAGE)
+        || image.repo_tags.iter().any(|tag| tag == kubelet_base::pause::IMAGE)
         || names.any(|name| used.contains(name.as_str()))
 }
 

@@ -10,7 +10,7 @@ use client::Client;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
 
-use super::report::API_REMEDY;
+use kubelet_base::cluster::API_REMEDY;
 
 const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);

@@ -1,7 +1,5 @@
 //! The node's Lease, which is its heartbeat for the node lifecycle controller.
 
-use super::report::API_REMEDY;
-use crate::pacing::WritePacer;
 use api::Object as _;
 use api::coordination::v1::{Lease, LeaseSpec};
 use api::core::v1::Node;
@@ -9,6 +7,8 @@ use api::meta::{MicroTime, ObjectMeta};
 use client::Client;
 use daemon::failure_log::FailureLog;
 use jiff::Timestamp;
+use kubelet_base::cluster::API_REMEDY;
+use kubelet_base::pacing::WritePacer;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

@@ -1,11 +1,13 @@
 //! The host's capacity, allocatable resources and system information, from /proc and the file systems.
 
 use crate::config::{KubeletConfiguration, KubeletSettings};
-use crate::eviction::threshold::EvictionSignal;
-use crate::runtime::resources::ResourceList;
 use api::core::v1::NodeSystemInfo;
 use api::quantity::Quantity;
 use daemon::config::ConfigError;
+use kubelet_base::file_system::FsSpace;
+use kubelet_base::pinning::topology::huge_pages;
+use kubelet_base::runtime::resources::ResourceList;
+use kubelet_base::threshold::EvictionSignal;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -24,28 +26,6 @@ pub(crate) struct MachineCapacity {
 
 /// Has one directory per page size.
 const HUGE_PAGES_DIR: &str = "/sys/kernel/mm/hugepages";
-
-/// The reserved huge pages. The common sizes are always listed, even if zero.
-pub(crate) fn huge_pages(directory: &Path) -> BTreeMap<String, u64> {
-    let standard = ["hugepages-1Gi", "hugepages-2Mi"].map(|name| (name.to_owned(), 0));
-    let mut found = BTreeMap::from(standard);
-    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
-        let name = entry.file_name();
-        let size = name
-            .to_str()
-            .and_then(|name| name.strip_prefix("hugepages-")?.strip_suffix("kB"));
-        let count = std::fs::read_to_string(entry.path().join("nr_hugepages"));
-        let count = count.ok().and_then(|text| text.trim().parse::<u64>().ok());
-        if let Some((size, count)) = size.and_then(|size| size.parse::<u64>().ok()).zip(count) {
-            let size = size.saturating_mul(1024);
-            found.insert(
-                format!("hugepages-{}", Quantity::bytes(size)),
-                size.saturating_mul(count),
-            );
-        }
-    }
-    found
-}
 
 /// The number of online CPUs in /proc/stat, regardless of the kubelet's own affinity.
 pub(crate) fn count_cpus(stat: &str) -> u64 {
@@ -237,39 +217,6 @@ pub(crate) fn meminfo_bytes(text: &str, key: &str) -> Option<u64> {
         .map(|kib| kib * 1024)
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FsSpace {
-    /// Bytes.
-    pub total: u64,
-    pub free: u64,
-    /// Bytes available to non-root users.
-    pub available: u64,
-    pub inodes: u64,
-    pub inodes_free: u64,
-}
-
-impl FsSpace {
-    /// The file system that holds `path`.
-    pub fn read(path: &Path) -> std::io::Result<Self> {
-        let text = std::ffi::CString::new(path.as_os_str().as_encoded_bytes())?;
-        let mut stat = std::mem::MaybeUninit::<libc::statvfs>::uninit();
-        // SAFETY: the path is a valid C string and the buffer is as large as the call writes.
-        let outcome = unsafe { libc::statvfs(text.as_ptr(), stat.as_mut_ptr()) };
-        if outcome != 0 {
-            return Err(std::io::Error::last_os_error());
-        }
-        // SAFETY: the call succeeded, so it filled the buffer.
-        let stat = unsafe { stat.assume_init() };
-        Ok(Self {
-            total: stat.f_blocks * stat.f_frsize,
-            free: stat.f_bfree * stat.f_frsize,
-            available: stat.f_bavail * stat.f_frsize,
-            inodes: stat.f_files,
-            inodes_free: stat.f_ffree,
-        })
-    }
-}
-
 /// Names and versions for `status.nodeInfo`.
 pub(crate) fn system_info(runtime_name: &str, runtime_version: &str) -> NodeSystemInfo {
     let read = |path: &str| {
@@ -457,7 +404,7 @@ mod tests {
         }
         let memory = |machine: &MachineCapacity| -> anyhow::Result<i64> {
             let amounts = machine.allocatable(&settings(&[])?);
-            Ok(crate::runtime::resources::units(Some(&amounts), "memory").unwrap_or(0))
+            Ok(kubelet_base::runtime::resources::units(Some(&amounts), "memory").unwrap_or(0))
         };
         assert_eq!(memory(&MACHINE)? - memory(&machine)?, (1 << 30) + (1 << 20));
         Ok(())

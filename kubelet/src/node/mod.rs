@@ -1,6 +1,5 @@
 //! The node's own API objects: its registration, status and Lease.
 
-pub(crate) mod address;
 pub(crate) mod conditions;
 pub(crate) mod csi_node;
 pub(crate) mod host_shutdown;

@@ -1,18 +1,8 @@
 //! Registers the Node object, and reports its status on changes and periodically.
 
-use super::address;
 use super::conditions::{self, NodeConditionInputs};
 use super::machine_info::{MachineCapacity, architecture, system_info};
-use crate::cluster::ClusterApiError;
 use crate::config::KubeletSettings;
-use crate::devices::DeviceManager;
-use crate::eviction::threshold::PressureCondition;
-use crate::metrics::Metrics;
-use crate::pacing::{self, WritePacer};
-use crate::runtime::CriClient;
-use crate::runtime::features::RuntimeFeatures;
-use crate::runtime::relist::Relister;
-use crate::volumes::{copy, creation, provisioned};
 use api::Object as _;
 use api::core::v1::{ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeDaemonEndpoints, NodeStatus};
 use api::features::Feature;
@@ -20,6 +10,17 @@ use api::meta::ObjectMeta;
 use client::{Client, EventRecorder, EventType};
 use daemon::failure_log::FailureLog;
 use jiff::Timestamp;
+use kubelet_base::cluster::API_REMEDY;
+use kubelet_base::cluster::ClusterApiError;
+use kubelet_base::devices::DeviceManager;
+use kubelet_base::metrics::Metrics;
+use kubelet_base::pacing::{self, WritePacer};
+use kubelet_base::runtime::CriClient;
+use kubelet_base::runtime::features::RuntimeFeatures;
+use kubelet_base::runtime::relist::Relister;
+use kubelet_base::threshold::PressureCondition;
+use kubelet_pods::node_address;
+use kubelet_volumes::{copy, creation, provisioned};
 use predicates::declared_features;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,8 +36,6 @@ const REGISTER_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// An unresponsive runtime counts as down after this, as upstream.
 const RUNTIME_DOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The hint logged when requests to the API server fail.
-pub(crate) const API_REMEDY: &str = "run `keelson status` on this node: kube-apiserver must be running, and --kubeconfig must have its address and an unexpired certificate that it trusts";
 
 pub(crate) struct NodeStatusReporter {
     pub client: Client,
@@ -384,7 +383,7 @@ impl NodeStatusReporter {
             type_: kind.to_owned(),
             address,
         };
-        let ips = address::node_ips(
+        let ips = node_address::node_ips(
             &settings.node_ip.to_string(),
             settings.second_ip,
             &self.observed_node.borrow(),
@@ -421,7 +420,7 @@ impl NodeStatusReporter {
 
     fn condition_inputs(&self, state: &RuntimeState) -> NodeConditionInputs {
         // Only a warning, as upstream: behind NAT the host does not have its own address.
-        match address::check(self.settings.node_ip) {
+        match node_address::check(self.settings.node_ip) {
             Ok(()) => self.address.succeeded(),
             Err(error) => self.address.failed(&error),
         }

@@ -1,15 +1,15 @@
 //! Serves `kubectl logs`: selects the container and streams its log.
 
-use crate::logs::line::LogStream as Output;
-use crate::logs::read::{LogReadOptions, read};
-use crate::pods::source::matches_uid;
-use crate::runtime::model::{ObservedContainer as Seen, ObservedContainerState};
 use crate::streams::StreamDeps;
 use api::core::v1::Pod;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use jiff::{SignedDuration, Timestamp};
+use kubelet_base::logs::line::LogStream as Output;
+use kubelet_base::logs::read::{LogReadOptions, read};
+use kubelet_base::pod_source::matches_uid;
+use kubelet_base::runtime::model::{ObservedContainer as Seen, ObservedContainerState};
 use proto::node;
 use std::path::PathBuf;
 use tokio::sync::mpsc;

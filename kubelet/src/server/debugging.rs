@@ -1,10 +1,10 @@
 //! `/runningpods` and `/checkpoint`, which go to the runtime directly.
 
-use crate::runtime::model::ObservedContainerState;
-use crate::runtime::{CriClient, CriError, labels};
 use crate::streams::StreamDeps;
 use api::Object as _;
 use http::StatusCode;
+use kubelet_base::runtime::model::ObservedContainerState;
+use kubelet_base::runtime::{CriClient, CriError, labels};
 use proto::cri;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};

@@ -17,7 +17,6 @@ mod reachability;
 mod service;
 
 use crate::config::{KubeletAuthentication, KubeletAuthorization, KubeletAuthorizationMode};
-use crate::volumes::moves;
 use api::features::Feature;
 use bytes::Bytes;
 use client::Client;
@@ -28,6 +27,7 @@ use daemon::http::{AdminServer, ServerLimits, TlsPeer};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
+use kubelet_volumes::moves;
 use proto::node::node_server::NodeServer;
 pub use service::NodeService;
 use std::convert::Infallible;

@@ -3,15 +3,16 @@
 
 use super::node_logs::NodeLogs;
 use super::{attributes, container_logs, debugging, endpoints, reachability};
-use crate::metrics::Metrics;
-use crate::node::machine_info::{FsSpace, system_info};
+use crate::node::machine_info::system_info;
 use crate::stats::{StatsDetail, StatsProvider, StatsSnapshot};
 use crate::streams::{self, StreamDeps};
-use crate::volumes::NodeVolumes;
 use daemon::http::AdminServer;
 use daemon::tls::ClientTls;
 use futures_util::stream::BoxStream;
 use http_body_util::BodyExt as _;
+use kubelet_base::file_system::FsSpace;
+use kubelet_base::metrics::Metrics;
+use kubelet_volumes::NodeVolumes;
 use proto::node;
 use proto::node::node_server::Node;
 use std::sync::Arc;

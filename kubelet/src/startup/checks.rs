@@ -3,9 +3,9 @@
 use super::tls::bootstraps_serving_certificate;
 use crate::config::KubeletSettings;
 use crate::node::machine_info::MachineCapacity;
-use crate::pods::admit::sysctls;
-use crate::runtime::cgroups::CgroupVersion;
 use daemon::failure_log::FailureLog;
+use kubelet_base::runtime::cgroups::CgroupVersion;
+use kubelet_pods::admit::sysctls;
 
 /// `keelson status` shows the failure while the result exists. Upstream refuses to start instead, but that would take
 /// down nodes that ran with earlier versions.

@@ -2,16 +2,16 @@
 
 use crate::config::KubeletSettings;
 use crate::node::machine_info::MachineCapacity;
-use crate::pause;
-use crate::pinning::PinningManager;
-use crate::pod_files::{DnsSettings, ResolvConf};
-use crate::pods::{EMPTY_DIR, StaticNodeInfo};
-use crate::runtime::cgroups::{CgroupManager, CpuQuotas};
-use crate::runtime::security::SeccompConfig;
-use crate::runtime::{CriClient, driver, node_limit, thermal};
-use crate::volumes::csi::drivers;
 use anyhow::Context as _;
 use daemon::{Shutdown, tasks};
+use kubelet_base::pause;
+use kubelet_base::pinning::PinningManager;
+use kubelet_base::runtime::cgroups::{CgroupManager, CpuQuotas};
+use kubelet_base::runtime::security::SeccompConfig;
+use kubelet_base::runtime::{CriClient, driver, node_limit, thermal};
+use kubelet_pods::pod_files::{DnsSettings, ResolvConf};
+use kubelet_pods::{EMPTY_DIR, StaticNodeInfo};
+use kubelet_volumes::csi::drivers;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -77,7 +77,7 @@ pub(crate) async fn set_up_cgroups(
 }
 
 pub(crate) fn pinning_manager(settings: &KubeletSettings, machine: &MachineCapacity) -> anyhow::Result<PinningManager> {
-    let listed = crate::config::cpus::parse(&settings.file.reserved_system_cpus).unwrap_or_default();
+    let listed = kubelet_base::cpus::parse(&settings.file.reserved_system_cpus).unwrap_or_default();
     // The reservation, rounded up to whole CPUs.
     let count = machine
         .cpus

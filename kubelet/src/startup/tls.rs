@@ -2,7 +2,6 @@
 
 use crate::config::KubeletSettings;
 use crate::rotation::CertificateRotator;
-use crate::runtime::relist::Relister;
 use crate::server::{self, certificate};
 use api::features::Feature;
 use client::Client;
@@ -11,6 +10,7 @@ use daemon::health::HealthScope;
 use daemon::http::AdminServer;
 use daemon::tasks;
 use daemon::tls::{ClientAuth, ServerTls, TlsFiles, TlsOptions};
+use kubelet_base::runtime::relist::Relister;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 

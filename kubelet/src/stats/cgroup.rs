@@ -3,7 +3,7 @@
 
 use super::StatsDetail;
 use super::cgroup_files::{CgroupDirectory, number};
-use crate::runtime::cgroups::{CgroupManager, CgroupVersion};
+use kubelet_base::runtime::cgroups::{CgroupManager, CgroupVersion};
 use std::collections::BTreeMap;
 use std::path::Path;
 

@@ -1,19 +1,19 @@
 //! Disk usage of pod volumes and logs. Walking directories is slow, so it is measured periodically and cached.
 
-use super::dir_usage::{self, DiskUsage};
-use crate::clock::monotonic_now;
-use crate::isolation::{KeyedSemaphore, on_own_thread};
-use crate::node::machine_info::FsSpace as Space;
-use crate::pods::{AdmittedPods, HOSTS_FILE, TERMINATION_LOG_DIR};
-use crate::runtime::sandbox::pod_log_directory;
-use crate::volumes::source::PodVolumeSource;
-use crate::volumes::{NodeVolumes, VolumePaths};
 use anyhow::Context as _;
 use api::Object as _;
 use api::core::v1::Pod;
 use daemon::failure_log::FailureLog;
 use futures_util::{StreamExt as _, stream};
 use jiff::{SignedDuration, Timestamp};
+use kubelet_base::clock::monotonic_now;
+use kubelet_base::dir_usage::{self, DiskUsage};
+use kubelet_base::file_system::FsSpace as Space;
+use kubelet_base::isolation::{KeyedSemaphore, on_own_thread};
+use kubelet_base::runtime::sandbox::pod_log_directory;
+use kubelet_pods::{AdmittedPods, HOSTS_FILE, TERMINATION_LOG_DIR};
+use kubelet_volumes::source::PodVolumeSource;
+use kubelet_volumes::{NodeVolumes, VolumePaths};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};

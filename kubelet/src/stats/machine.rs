@@ -4,9 +4,9 @@ use super::StatsDetail;
 use super::cgroup::{self, CgroupCpuUsage, CgroupMemoryUsage, CgroupUsage, TICK_NANOSECONDS};
 use super::cgroup_files::StatTable;
 use super::network::{self, InterfaceCounters};
-use crate::node::machine_info::FsSpace as Space;
-use crate::runtime::cgroups::CgroupManager;
 use jiff::Timestamp;
+use kubelet_base::file_system::FsSpace as Space;
+use kubelet_base::runtime::cgroups::CgroupManager;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -3,7 +3,6 @@
 
 pub(crate) mod cgroup;
 mod cgroup_files;
-pub(crate) mod dir_usage;
 pub mod disk;
 pub(crate) mod machine;
 pub(crate) mod network;
@@ -11,21 +10,20 @@ pub(crate) mod rates;
 mod runtime;
 mod system;
 
-use crate::node::machine_info::FsSpace as Space;
-use crate::pods::AdmittedPods;
-use crate::runtime::cgroups::CgroupManager;
-use crate::runtime::labels;
-use crate::runtime::model::ObservedContainerState;
-use crate::runtime::resources::{all_containers, container_resources};
-use crate::runtime::{CriClient, CriError};
 use cgroup::CgroupUsage;
-use dir_usage::DiskUsage;
 use disk::{DiskUsageCache, PodDiskUsage};
 use jiff::{SignedDuration, Timestamp};
+use kubelet_base::dir_usage::DiskUsage;
+use kubelet_base::file_system::FsSpace as Space;
+use kubelet_base::runtime::cgroups::CgroupManager;
+use kubelet_base::runtime::labels;
+use kubelet_base::runtime::model::ObservedContainerState;
+use kubelet_base::runtime::resources::{all_containers, container_resources};
+use kubelet_base::runtime::{CriClient, CriError};
+use kubelet_pods::AdmittedPods;
 use machine::MachineStats;
 use network::InterfaceCounters;
 use proto::cri;
-pub(crate) use runtime::on_different_file_systems;
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -183,7 +181,7 @@ impl StatsProvider {
 
 impl StatsSnapshot {
     fn record_rates(&mut self, rates: &rates::CpuRateTracker) {
-        let now = crate::clock::monotonic_now();
+        let now = kubelet_base::clock::monotonic_now();
         let note = |group: &mut CgroupStats| {
             let total = group.usage.cpu.map(|cpu| cpu.total);
             group.rate = total.and_then(|total| rates.record(&group.path, total, now));
@@ -235,7 +233,7 @@ fn collect_pod_stats(
         let started = time(sandbox.created_at);
         let own = ContainerStatsSnapshot {
             id: sandbox.id.clone(),
-            image: crate::pause::IMAGE.to_owned(),
+            image: kubelet_base::pause::IMAGE.to_owned(),
             started,
             group: match detail {
                 StatsDetail::All => group(cgroups.container_path(&path, &sandbox.id)),
@@ -334,7 +332,7 @@ fn time(nanoseconds: i64) -> Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::cgroups::CgroupVersion;
+    use kubelet_base::runtime::cgroups::CgroupVersion;
 
     #[test]
     fn running_containers_are_grouped_by_pod() -> std::io::Result<()> {
@@ -401,7 +399,7 @@ mod tests {
     #[test]
     fn cpu_rate_is_updated_after_the_clock_was_set_back() {
         let rates = rates::CpuRateTracker::default();
-        let earlier = crate::clock::monotonic_now() - jiff::SignedDuration::from_secs(10);
+        let earlier = kubelet_base::clock::monotonic_now() - jiff::SignedDuration::from_secs(10);
         rates.record(Path::new("/"), 0, earlier);
         let mut snapshot = StatsSnapshot {
             at: earlier - jiff::SignedDuration::from_hours(1),

@@ -2,14 +2,14 @@
 //! kubelet's cgroups, such as those in VMs.
 
 use super::cgroup::{CgroupCpuUsage, CgroupMemoryUsage};
-use super::dir_usage::DiskUsage;
 use super::{ImageFsStats, PodStatsSnapshot, Space};
-use crate::runtime::CriClient;
 use futures_util::future::join_all;
+use kubelet_base::dir_usage::DiskUsage;
+use kubelet_base::file_system::on_different_file_systems;
+use kubelet_base::runtime::CriClient;
 use parking_lot::Mutex;
 use proto::cri;
 use std::collections::HashMap;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -87,11 +87,6 @@ pub(super) fn merge_runtime_stats(pods: &mut [PodStatsSnapshot], stats: &[cri::C
             ..Default::default()
         }));
     }
-}
-
-pub(crate) fn on_different_file_systems(one: &Path, other: &Path) -> bool {
-    let device = |path: &Path| std::fs::metadata(path).ok().map(|meta| meta.dev());
-    device(one) != device(other)
 }
 
 /// `None` if the runtime or the file system does not report it.

@@ -1,8 +1,8 @@
 //! Stats of the system containers: the cgroups of all pods, the kubelet and the runtime.
 
 use super::{CgroupStats, StatsDetail, SystemContainerStats, cgroup};
-use crate::runtime::cgroups::{CgroupManager, CgroupVersion};
 use jiff::{SignedDuration, Timestamp};
+use kubelet_base::runtime::cgroups::{CgroupManager, CgroupVersion};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use parking_lot::Mutex;
 use std::os::unix::net::UnixStream;

@@ -16,7 +16,7 @@ use tonic::{Status, Streaming};
 
 use super::StreamDeps;
 use super::{QUEUE_SIZE, first_message, format_error_chain, replay, running_container, runtime_error_status, spawn};
-use crate::pods::PodWorkers;
+use kubelet_pods::PodWorkers;
 
 type Replies = BoxStream<'static, Result<node::ExecOutput, Status>>;
 

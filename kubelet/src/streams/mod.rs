@@ -14,10 +14,10 @@ use proto::node;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use crate::pods::PodWorkers;
-use crate::pods::source::matches_uid;
-use crate::runtime::model::{ObservedContainer, ObservedContainerState, ObservedPod};
-use crate::runtime::{CriClient, CriError};
+use kubelet_base::pod_source::matches_uid;
+use kubelet_base::runtime::model::{ObservedContainer, ObservedContainerState, ObservedPod};
+use kubelet_base::runtime::{CriClient, CriError};
+use kubelet_pods::PodWorkers;
 
 pub use command::{attach, exec};
 pub use ports::port_forward;

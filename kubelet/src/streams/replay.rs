@@ -1,10 +1,10 @@
 //! Replays from the log what an interactive container wrote before the client attached.
 
-use crate::logs::line::{self, LogStream};
-use crate::pods::interactive::is_interactive;
-use crate::runtime::model::ObservedContainer as Seen;
 use api::core::v1::Container;
 use jiff::{SignedDuration, Timestamp};
+use kubelet_base::logs::line::{self, LogStream};
+use kubelet_base::runtime::model::ObservedContainer as Seen;
+use kubelet_pods::interactive::is_interactive;
 use proto::node::exec_output::Output;
 use streaming::remote::StreamOptions;
 use tokio::io::AsyncReadExt as _;
@@ -16,7 +16,7 @@ const MAX_BYTES: u64 = 1 << 20;
 
 /// The output up to `now` of a recently started interactive container. Later output comes from the stream.
 pub(super) async fn read(definition: &Container, seen: &Seen, options: &StreamOptions, now: Timestamp) -> Vec<Output> {
-    let started = crate::pods::decide::timestamp_from_nanos(seen.started_at);
+    let started = kubelet_pods::decide::timestamp_from_nanos(seen.started_at);
     if !is_interactive(definition) || started.is_none_or(|started| now.duration_since(started) > REPLAY_WINDOW) {
         return Vec::new();
     }

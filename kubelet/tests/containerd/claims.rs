@@ -10,9 +10,8 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kubelet::dra::versions::{HEALTH_VERSIONS, VERSIONS};
-use kubelet::pods::PodEviction;
-use kubelet::volumes::csi::drivers;
+use kubelet_base::dra::versions::{HEALTH_VERSIONS, VERSIONS};
+use kubelet_pods::PodEviction;
 use kubelet_proto::dra::{
     Claim, Device, NodePrepareResourceResponse, NodePrepareResourcesRequest, NodePrepareResourcesResponse,
     NodeUnprepareResourceResponse, NodeUnprepareResourcesRequest, NodeUnprepareResourcesResponse,
@@ -23,6 +22,7 @@ use kubelet_proto::dra_health::{
 use kubelet_proto::plugin_registration::{
     InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse, method,
 };
+use kubelet_volumes::csi::drivers;
 use parking_lot::Mutex;
 use serde_json::json;
 use std::convert::Infallible;

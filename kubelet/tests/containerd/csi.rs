@@ -9,7 +9,6 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kubelet::volumes::csi::drivers;
 use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
 use kubelet_proto::csi::node_service_capability::{self, Rpc};
 use kubelet_proto::csi::volume_capability::AccessType;
@@ -23,6 +22,7 @@ use kubelet_proto::csi::{
 };
 use kubelet_proto::plugin_registration::method::{GET_INFO, NOTIFY_REGISTRATION_STATUS};
 use kubelet_proto::plugin_registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
+use kubelet_volumes::csi::drivers;
 use parking_lot::Mutex;
 use prost::Message;
 use serde_json::json;
@@ -458,7 +458,7 @@ async fn failed_unstaging_outlives_the_pod(
 ) -> anyhow::Result<()> {
     let in_use = || {
         let status = node.memory.node.lock().status.clone().unwrap_or_default();
-        let after_restart = kubelet::volumes::csi::in_use(&node.deps.node.root);
+        let after_restart = kubelet_volumes::csi::in_use(&node.deps.node.root);
         (status.volumes_in_use.unwrap_or_default().len(), after_restart.len())
     };
     let deps = node.deps.clone();

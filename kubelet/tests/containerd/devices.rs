@@ -7,8 +7,8 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kubelet::devices::{self, API_VERSION};
-use kubelet::plugin::PluginClient;
+use kubelet_base::devices::{self, API_VERSION};
+use kubelet_base::plugin::PluginClient;
 use kubelet_proto::device_plugin::{
     AllocateRequest, AllocateResponse, ContainerAllocateResponse, Device, DevicePluginOptions, DeviceSpec, Empty,
     ListAndWatchResponse, NumaNode, RegisterRequest, TopologyInfo, method,
@@ -108,7 +108,7 @@ async fn register(node: &TestKubelet) -> anyhow::Result<()> {
     };
     let _: Empty = PluginClient::new(&socket)?.call(method::REGISTER, request).await?;
     let count =
-        |amounts: &kubelet::runtime::resources::ResourceList| amounts.get(RESOURCE).map(|amount| amount.0.clone());
+        |amounts: &kubelet_base::runtime::resources::ResourceList| amounts.get(RESOURCE).map(|amount| amount.0.clone());
     node.eventually("devices", || {
         let (capacity, allocatable) = node.deps.devices.capacity();
         (count(&capacity).as_deref(), count(&allocatable).as_deref()) == (Some("3"), Some("2"))
@@ -124,7 +124,7 @@ fn pod_with_device(name: &str, command: &str) -> anyhow::Result<Pod> {
 
 /// The pod resources API reports the allocations.
 async fn check_pod_resources_api(node: &TestKubelet) -> anyhow::Result<()> {
-    tokio::spawn(devices::pod_resources::serve(node.deps.clone(), node.token()));
+    tokio::spawn(kubelet_pods::pod_resources::serve(node.deps.clone(), node.token()));
     let path = node.deps.node.root.join("pod-resources/kubelet.sock");
     node.eventually("socket", || path.exists()).await?;
     let socket = PluginClient::new(&path)?;

@@ -1,6 +1,7 @@
 //! Real grpc-go clients on every Unix socket that the kubelet serves.
 
-use kubelet::devices::{API_VERSION, pod_resources};
+use kubelet_base::devices::API_VERSION;
+use kubelet_pods::pod_resources;
 use kubelet_proto::device_plugin::{RegisterRequest, method};
 use kubelet_proto::pod_resources::method::LIST;
 use prost::Message as _;

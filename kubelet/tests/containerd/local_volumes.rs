@@ -190,7 +190,7 @@ async fn symlinked_volume_gets_its_options_and_cleanup_preserves_data_and_submou
     // Orphan cleanup, in a kubelet whose root directory is a symlink.
     let alias = root.join("alias");
     std::os::unix::fs::symlink(root, &alias)?;
-    let volumes = kubelet::volumes::NodeVolumes::new(
+    let volumes = kubelet_volumes::NodeVolumes::new(
         &alias,
         node.memory.clone(),
         node.deps.runtime.clone(),

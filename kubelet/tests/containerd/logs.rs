@@ -1,7 +1,7 @@
 //! Maintenance of container logs.
 
 use super::{kubelet, pod, ready};
-use kubelet::logs::rotate::{self, LogRotatePolicy};
+use kubelet_base::logs::rotate::{self, LogRotatePolicy};
 use serde_json::json;
 use std::path::PathBuf;
 

@@ -5,7 +5,6 @@ mod certificates;
 mod claims;
 mod csi;
 mod devices;
-mod fake_cluster;
 mod grpc_go;
 mod image_volumes;
 mod isolation;

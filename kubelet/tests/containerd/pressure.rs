@@ -3,10 +3,10 @@
 use super::support::TestKubelet;
 use super::{kubelet, phase, pod, ready};
 use jiff::SignedDuration;
-use kubelet::eviction::threshold::{EvictionSignal, EvictionThreshold, PressureCondition, ThresholdValue};
 use kubelet::eviction::{EvictionConfig, EvictionManager};
 use kubelet::gc::{self, GarbageCollector};
 use kubelet::stats::StatsDetail;
+use kubelet_base::threshold::{EvictionSignal, EvictionThreshold, PressureCondition, ThresholdValue};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
@@ -208,7 +208,7 @@ async fn garbage_is_collected_before_any_pod_is_evicted() -> anyhow::Result<()> 
     collector(&node).reclaim_all().await?;
     assert!(runtime.image(super::IMAGE).await?.is_none());
     assert!(
-        runtime.image(kubelet::pause::IMAGE).await?.is_some(),
+        runtime.image(kubelet_base::pause::IMAGE).await?.is_some(),
         "every pod needs it"
     );
     Ok(())

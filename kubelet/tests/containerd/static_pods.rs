@@ -2,10 +2,10 @@
 
 use super::support::TestKubelet;
 use super::{IMAGE, kubelet};
-use kubelet::manifests::StaticPodSource;
-use kubelet::pods::PodEviction;
-use kubelet::runtime::model::ObservedPod;
-use kubelet::shutdown;
+use kubelet_base::runtime::model::ObservedPod;
+use kubelet_pods::PodEviction;
+use kubelet_pods::manifests::StaticPodSource;
+use kubelet_pods::shutdown;
 use std::time::Duration;
 
 fn manifest(command: &str) -> String {

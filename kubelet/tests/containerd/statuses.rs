@@ -4,10 +4,10 @@ use super::support::FakeCluster;
 use super::{kubelet, phase, pod, ready};
 use api::Object as _;
 use api::core::v1::Pod;
-use kubelet::manifests::mirrors::{MirrorPodManager, key};
-use kubelet::metrics::Metrics;
-use kubelet::pods::source;
-use kubelet::pods::status_writer::PodStatusWriter;
+use kubelet_base::metrics::Metrics;
+use kubelet_base::pod_source;
+use kubelet_pods::manifests::mirrors::{MirrorPodManager, key};
+use kubelet_pods::status_writer::PodStatusWriter;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,7 +122,7 @@ async fn rejected_and_mutated_mirror_pods_back_off() -> anyhow::Result<()> {
     memory.refused.lock().insert("create refused".into());
     let mirrors = MirrorPodManager::new(writer);
     let own = |name: &str| {
-        Pod::from_value(json!({"metadata": {"name": name, "annotations": {source::HASH_ANNOTATION: "1"}}}))
+        Pod::from_value(json!({"metadata": {"name": name, "annotations": {pod_source::HASH_ANNOTATION: "1"}}}))
     };
     mirrors.set_static_pods(
         [own("refused")?, own("mutated")?]

@@ -1,24 +1,24 @@
 //! A private containerd and a kubelet on it.
 
-pub use super::fake_cluster::*;
 use anyhow::{Context as _, bail};
 use api::core::v1::Pod;
-use kubelet::cluster::ClusterApi;
-use kubelet::eviction::threshold::PressureCondition;
-use kubelet::manifests::mirrors::MirrorPodManager;
-use kubelet::metrics::Metrics;
-use kubelet::pinning::PinningManager;
-use kubelet::pods::{
-    AdmittedPods, PodAdmitter, PodManager, PodWorkerDeps, PodWorkers, StaticNodeInfo, status_writer::PodStatusWriter,
-};
-use kubelet::runtime::cgroups::{CgroupManager, CpuQuotas};
-use kubelet::runtime::features::RuntimeFeatures;
-use kubelet::runtime::images::ImagePuller;
-use kubelet::runtime::pod_subnets::PodSubnets;
-use kubelet::runtime::security::SeccompConfig;
-use kubelet::runtime::{CriClient, events, relist::Relister};
 use kubelet::stats::{StatsProvider, disk::DiskUsageCache};
-use kubelet::volumes::NodeVolumes;
+use kubelet_base::cluster::ClusterApi;
+use kubelet_base::metrics::Metrics;
+use kubelet_base::pinning::PinningManager;
+use kubelet_base::runtime::cgroups::{CgroupManager, CpuQuotas};
+use kubelet_base::runtime::features::RuntimeFeatures;
+use kubelet_base::runtime::images::ImagePuller;
+use kubelet_base::runtime::pod_subnets::PodSubnets;
+use kubelet_base::runtime::relist::Relister;
+use kubelet_base::runtime::security::SeccompConfig;
+use kubelet_base::runtime::{CriClient, events};
+pub use kubelet_base::testing::FakeCluster;
+use kubelet_base::threshold::PressureCondition;
+use kubelet_pods::manifests::mirrors::MirrorPodManager;
+use kubelet_pods::status_writer::PodStatusWriter;
+use kubelet_pods::{AdmittedPods, PodAdmitter, PodManager, PodWorkerDeps, PodWorkers, StaticNodeInfo};
+use kubelet_volumes::NodeVolumes;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -246,7 +246,7 @@ impl TestKubelet {
         let metrics = Metrics::new(&prometheus::Registry::new())?;
         let runtime = CriClient::new(socket, metrics.clone())?.with_root(root);
         std::fs::create_dir_all(root)?;
-        kubelet::pause::ensure(&runtime, root).await?;
+        kubelet_base::pause::ensure(&runtime, root).await?;
         let containerd = Path::new(socket).parent().and_then(Path::file_name).unwrap_or_default();
         let cgroup_root = format!("/keelson-test-{}", containerd.to_string_lossy());
         let pinning = PinningManager::new(root, memory.pinning.clone(), &Default::default(), 1)?;
@@ -289,9 +289,12 @@ impl TestKubelet {
         };
         let (_, network_ready) = watch::channel(true);
         let (_, features) = watch::channel(Some(RuntimeFeatures::from_status(&runtime.status().await?)));
-        std::fs::create_dir_all(root.join(kubelet::pods::EMPTY_DIR))?;
+        std::fs::create_dir_all(root.join(kubelet_pods::EMPTY_DIR))?;
         let pressures = watch::Sender::default();
-        let (node, devices) = (Arc::new(node), Arc::new(kubelet::devices::DeviceManager::new(root)));
+        let (node, devices) = (
+            Arc::new(node),
+            Arc::new(kubelet_base::devices::DeviceManager::new(root)),
+        );
         let (pod_workers, admitted) = (PodWorkers::new(metrics.clone()), AdmittedPods::new(cgroups.clone()));
         let deps = Arc::new(PodWorkerDeps {
             images: ImagePuller::new(runtime.clone(), 2, root, Default::default()),
@@ -307,8 +310,8 @@ impl TestKubelet {
             )),
             cgroups: cgroups.clone(),
             devices: devices.clone(),
-            claims: Arc::new(kubelet::dra::DraManager::new(root)),
-            cdi: kubelet::devices::cdi::CdiRegistry::new(vec![root.join("cdi")]),
+            claims: Arc::new(kubelet_base::dra::DraManager::new(root)),
+            cdi: kubelet_base::devices::cdi::CdiRegistry::new(vec![root.join("cdi")]),
             cluster: cluster.clone(),
             mirrors: MirrorPodManager::new(statuses.clone()),
             statuses: statuses.clone(),

@@ -6,7 +6,7 @@ use super::support::{FakeCluster, TestKubelet};
 use super::{pod, ready, restart_kubelet};
 use http::{Request, Response};
 use hyper::body::Incoming;
-use kubelet::plugin;
+use kubelet_base::plugin;
 use parking_lot::Mutex;
 use proto::cri;
 use serde_json::json;

@@ -23,7 +23,10 @@ const ACTING_CODE: &[&str] = &[
     "controller-manager/src",
     "gateway/src",
     "kube-proxy/src",
+    "kubelet/base/src",
+    "kubelet/pods/src",
     "kubelet/src",
+    "kubelet/volumes/src",
     "libs/api/src",
     "libs/client/src",
     "libs/predicates/src",
@@ -31,7 +34,7 @@ const ACTING_CODE: &[&str] = &[
     "scheduler/src",
 ];
 /// Files in those directories that only list fields.
-const NOT_ACTING: &[&str] = &["libs/api/src/enums.rs", "kubelet/src/pods/fields.rs"];
+const NOT_ACTING: &[&str] = &["libs/api/src/enums.rs", "kubelet/pods/src/fields.rs"];
 /// Fields whose whole effect is in the strategy of their kind.
 const HANDLED_BY_STRATEGY: &[&str] = &["JobSpec.manualSelector", "Secret.stringData"];
 

@@ -3,12 +3,12 @@
 use super::exposition::{LabelledSource, MetricDefinition, MetricType, SampleReader, labels, write};
 use super::resource::unix_seconds;
 use crate::stats::cgroup::{BlockIoStats, CgroupCpuUsage, CgroupMemoryUsage, CgroupPsi, CgroupUsage, ResourcePsi};
-use crate::stats::dir_usage::DiskUsage;
 use crate::stats::machine::MountedFsStats;
 use crate::stats::network::{InterfaceCounters, TrafficCounters};
 use crate::stats::{ContainerProcessStats, StatsSnapshot};
 use api::core::v1::NodeSystemInfo;
 use jiff::Timestamp;
+use kubelet_base::dir_usage::DiskUsage;
 use std::collections::BTreeMap;
 
 /// The stats of any cgroup, as input for the metrics.

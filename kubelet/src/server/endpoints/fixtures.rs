@@ -1,13 +1,13 @@
 //! Test stats of a node with one pod.
 
-use crate::node::machine_info::FsSpace as Space;
 use crate::stats::cgroup::{BlockIoStats, CgroupCpuUsage, CgroupLimits, CgroupMemoryUsage, CgroupUsage};
-use crate::stats::dir_usage::DiskUsage;
 use crate::stats::disk::{PodDiskUsage, PodVolumeUsage};
 use crate::stats::machine::{MachineStats, MountedFsStats};
 use crate::stats::network::{InterfaceCounters, TrafficCounters};
 use crate::stats::{CgroupStats, ContainerStatsSnapshot, PodStatsSnapshot, StatsSnapshot, SystemContainerStats};
 use jiff::Timestamp;
+use kubelet_base::dir_usage::DiskUsage;
+use kubelet_base::file_system::FsSpace as Space;
 use std::sync::Arc;
 
 fn group(path: &str, cpu: u64, working_set: u64) -> CgroupStats {
@@ -84,7 +84,7 @@ pub(super) fn sample_stats() -> StatsSnapshot {
         group: group("/kubepods/podu", 1_000_000_000, 700),
         sandbox: ContainerStatsSnapshot {
             id: "s1".into(),
-            image: crate::pause::IMAGE.into(),
+            image: kubelet_base::pause::IMAGE.into(),
             group: group("/kubepods/podu/s1", 1000, 1),
             ..Default::default()
         },

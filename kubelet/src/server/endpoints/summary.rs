@@ -1,12 +1,12 @@
 //! `/stats/summary`: the Summary API, stats/v1alpha1.
 
-use crate::node::machine_info::FsSpace as Space;
 use crate::stats::cgroup::{CgroupPsi, CgroupUsage, PsiLine, ResourcePsi};
-use crate::stats::dir_usage::DiskUsage;
 use crate::stats::network::{self, InterfaceCounters};
 use crate::stats::{
     CgroupStats, ContainerStatsSnapshot, PodStatsSnapshot, StatsDetail, StatsSnapshot, SystemContainerStats,
 };
+use kubelet_base::dir_usage::DiskUsage;
+use kubelet_base::file_system::FsSpace as Space;
 use serde_json::{Map, Value, json};
 
 /// `root` is the file system of the kubelet's root directory.

@@ -1,11 +1,11 @@
 //! The PVC and log usage metrics that are appended to `/metrics`.
 
 use super::exposition::{LabelledSource, MetricDefinition, MetricType, SampleReader, labels, write};
-use crate::stats::dir_usage::DiskUsage;
 use crate::stats::disk::{DiskUsageCache, PodVolumeUsage};
-use crate::volumes::NodeVolumes;
-use crate::volumes::source::PodVolumeSource;
 use api::core::v1::Pod;
+use kubelet_base::dir_usage::DiskUsage;
+use kubelet_volumes::NodeVolumes;
+use kubelet_volumes::source::PodVolumeSource;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,0 +1,142 @@
+//! Backups and restores of the built-in provisioner's volumes, with restic.
+//!
+//! Each volume has a task ([`task`]) that does one thing at a time, so a backup never reads a volume that is being
+//! restored, and a hung file system holds up only the volumes on it.
+
+mod confine;
+mod hooks;
+mod restore;
+mod schedule;
+mod sparse;
+mod take;
+mod task;
+mod thaw;
+mod work_files;
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use api::Object as _;
+use api::core::v1::{PersistentVolume, Secret};
+use client::{Cache, Client};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use volume_backup::secrets::{self, NodeCredentials};
+use volume_backup::{Destination, RepositoryPath};
+
+use super::NodeVolumes;
+use super::copy::jobs::Copier;
+use super::provisioned::{ProvisionedVolume, should_reclaim};
+use kubelet_base::isolation::KeyedSemaphore;
+pub(super) use work_files::remove_all as remove_work_files;
+
+/// Of each kind, so that backups do not delay a restore.
+const MAX_CONCURRENT_JOBS: usize = 2;
+
+pub(crate) struct BackupTasks {
+    context: Arc<BackupContext>,
+    /// By the volume's name, so that the task of a recreated volume waits for the previous one.
+    tasks: HashMap<String, JoinHandle<()>>,
+    stop: CancellationToken,
+}
+
+impl BackupTasks {
+    pub(crate) fn new(
+        client: Client,
+        node: &str,
+        volumes: Arc<NodeVolumes>,
+        copier: Arc<Copier>,
+        stop: CancellationToken,
+    ) -> Self {
+        let context = BackupContext {
+            client,
+            node: node.to_owned(),
+            volumes,
+            copier,
+            backup_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_JOBS)),
+            backup_namespaces: KeyedSemaphore::default(),
+            restore_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_JOBS)),
+        };
+        Self {
+            context: Arc::new(context),
+            tasks: HashMap::new(),
+            stop,
+        }
+    }
+
+    /// Starts the missing tasks. Each ends by itself when its volume is reclaimed or leaves the node.
+    pub(crate) fn sync(&mut self, listed: &[Arc<PersistentVolume>], cache: &Cache<PersistentVolume>) {
+        self.tasks.retain(|_, task| !task.is_finished());
+        for volume in listed {
+            if should_reclaim(volume) || self.tasks.contains_key(volume.name()) {
+                continue;
+            }
+            if let Some(own) = ProvisionedVolume::from_volume(volume) {
+                let task = task::VolumeTask::new(self.context.clone(), cache.clone(), volume, &own, self.stop.clone());
+                self.tasks.insert(volume.name().to_owned(), daemon::spawn(task.run()));
+            }
+        }
+    }
+
+    /// Whether a task may still read or write the volume at this path.
+    pub(crate) fn uses(&self, path: &Path) -> bool {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        self.tasks.contains_key(name.as_ref())
+    }
+}
+
+/// What the tasks share.
+struct BackupContext {
+    client: Client,
+    node: String,
+    volumes: Arc<NodeVolumes>,
+    copier: Arc<Copier>,
+    backup_slots: Arc<Semaphore>,
+    /// A namespace takes one slot at a time, so that it cannot keep the others waiting.
+    backup_namespaces: KeyedSemaphore<String>,
+    restore_slots: Arc<Semaphore>,
+}
+
+/// What restic needs to open a repository.
+#[derive(Clone)]
+struct RepositoryAccess {
+    destination: Destination,
+    path: RepositoryPath,
+    password: String,
+}
+
+impl BackupContext {
+    /// `None` until kube-controller-manager has handed out the password. Read for each job, and never stored.
+    async fn access(&self, path: &RepositoryPath) -> anyhow::Result<Option<RepositoryAccess>> {
+        let api = self.client.api::<Secret>();
+        let name = format!("{}{}", secrets::NODE_SECRET_PREFIX, self.node);
+        let secret = match api.get(secrets::NAMESPACE, &name).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            secret => secret.context("cannot read the node's backup credentials")?,
+        };
+        let text = secret.data.as_ref().and_then(|data| data.get(secrets::CREDENTIALS_KEY));
+        // The parser's error could quote a secret.
+        let credentials = text.and_then(|text| serde_json::from_slice::<NodeCredentials>(&text.0).ok());
+        let mut credentials =
+            credentials.context("the node's backup credentials are from a newer release; upgrade it")?;
+        Ok(credentials
+            .passwords
+            .remove(&path.uid)
+            .map(|password| RepositoryAccess {
+                destination: credentials.destination,
+                path: path.clone(),
+                password,
+            }))
+    }
+}
+
+async fn acquire(slots: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    slots
+        .clone()
+        .acquire_owned()
+        .await
+        .expect("the semaphore is never closed")
+}

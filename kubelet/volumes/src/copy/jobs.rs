@@ -1,0 +1,311 @@
+//! Runs the copies that kube-controller-manager requests, and reports their results in the PersistentVolumes.
+
+use super::file_index::FileIndex;
+use super::freezer::FrozenCgroup;
+use super::reserve::DiskThresholds;
+use crate::provisioned::ProvisionedVolume;
+use crate::source::PodVolumeSource;
+use anyhow::Context as _;
+use api::core::v1::{ObjectReference, PersistentVolume, Pod};
+use api::{Object as _, ObjectKey};
+use client::{Cache, Client, Patch};
+use daemon::Shutdown;
+use daemon::backoff::Backoff;
+use daemon::failure_log::FailureLog;
+use kubelet_base::isolation::KeyedSemaphore;
+use kubelet_base::runtime::cgroups::CgroupManager;
+use serde_json::json;
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+/// The Node annotation that tells kube-controller-manager that this kubelet copies volumes.
+pub const SUPPORTED: &str = "keelson.dev/copies-volumes";
+/// The PersistentVolume to copy.
+const SOURCE: &str = "keelson.dev/copy-source";
+/// The UID of the source's PVC. A retained volume can pass to another tenant before it is copied.
+const SOURCE_CLAIM: &str = "keelson.dev/copy-source-claim";
+const COPIED_AT: &str = "keelson.dev/copied-at";
+const ERROR: &str = "keelson.dev/copy-error";
+/// The label with the namespace that requested the copy.
+const NAMESPACE: &str = "keelson.dev/namespace";
+pub(super) const MAX_CONCURRENT_COPIES: usize = 4;
+const FIRST_RETRY: Duration = Duration::from_secs(10);
+const LAST_RETRY: Duration = Duration::from_secs(600);
+
+struct CopyJob {
+    /// The target and the source.
+    volumes: [String; 2],
+    cancel: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+pub struct CopyJobs {
+    copier: Arc<Copier>,
+    /// By the target's UID.
+    jobs: HashMap<String, CopyJob>,
+    stop: CancellationToken,
+}
+
+impl CopyJobs {
+    pub fn new(
+        client: Client,
+        pods: Cache<Pod>,
+        cgroups: CgroupManager,
+        eviction: DiskThresholds,
+        shutdown: &Shutdown,
+    ) -> Self {
+        let copier = Copier {
+            client,
+            pods,
+            cgroups,
+            eviction,
+            slots: Semaphore::new(MAX_CONCURRENT_COPIES),
+            namespaces: KeyedSemaphore::default(),
+        };
+        Self {
+            copier: Arc::new(copier),
+            jobs: HashMap::new(),
+            stop: shutdown.token(),
+        }
+    }
+
+    pub(crate) fn copier(&self) -> Arc<Copier> {
+        self.copier.clone()
+    }
+
+    /// Starts the missing jobs for `listed`, and cancels those that are no longer wanted. A job waits while
+    /// its source `is_busy`, because it would copy what is left of a volume that is being removed.
+    pub(crate) fn sync(
+        &mut self,
+        listed: &[Arc<PersistentVolume>],
+        cache: &Cache<PersistentVolume>,
+        is_busy: impl Fn(&str) -> bool,
+    ) {
+        let pending = listed
+            .iter()
+            .filter_map(|it| Some((it.uid(), (it, pending_source(it)?))));
+        let pending: HashMap<_, _> = pending.collect();
+        self.jobs.retain(|uid, job| {
+            if !pending.contains_key(uid.as_str()) {
+                job.cancel.cancel();
+            }
+            !(job.cancel.is_cancelled() && job.task.is_finished())
+        });
+        for (uid, (volume, source)) in pending {
+            if is_busy(source) {
+                continue;
+            }
+            self.jobs.entry(uid.to_owned()).or_insert_with(|| {
+                let cancel = self.stop.child_token();
+                CopyJob {
+                    volumes: [volume.name().to_owned(), source.to_owned()],
+                    task: daemon::spawn(self.copier.clone().run(volume.clone(), cache.clone(), cancel.clone())),
+                    cancel,
+                }
+            });
+        }
+    }
+
+    /// Whether a job reads or writes the volume at this path.
+    pub(crate) fn uses(&self, path: &Path) -> bool {
+        self.jobs
+            .values()
+            .flat_map(|job| &job.volumes)
+            .any(|name| path.ends_with(name))
+    }
+}
+
+fn pending_source(volume: &PersistentVolume) -> Option<&str> {
+    let is_wanted = released_at(volume).is_none() && !volume.annotations().contains_key(COPIED_AT);
+    volume
+        .annotations()
+        .get(SOURCE)
+        .filter(|_| is_wanted)
+        .map(String::as_str)
+}
+
+fn released_at(volume: &PersistentVolume) -> Option<jiff::Timestamp> {
+    let status = volume
+        .status
+        .as_ref()
+        .filter(|it| it.phase.as_deref() == Some("Released"))?;
+    Some(
+        status
+            .last_phase_transition_time
+            .as_ref()
+            .map(|time| time.0)
+            .unwrap_or_default(),
+    )
+}
+
+/// The source's path and PVC, if it is still the volume that was meant.
+fn check_source(target: &PersistentVolume, source: &PersistentVolume) -> Option<(PathBuf, ObjectReference)> {
+    let claim = source.spec.as_ref()?.claim_ref.clone()?;
+    let requested = target.metadata.creation_timestamp.as_ref()?.0;
+    // The removal of a volume that was released before the request may have begun.
+    let is_intact = released_at(source).is_none_or(|released| released >= requested);
+    let path = ProvisionedVolume::from_volume(source)?.path;
+    (is_intact && claim.uid.as_ref() == target.annotations().get(SOURCE_CLAIM)).then_some((path, claim))
+}
+
+/// Copies volumes for clones, snapshots and backups.
+pub(crate) struct Copier {
+    client: Client,
+    pods: Cache<Pod>,
+    cgroups: CgroupManager,
+    eviction: DiskThresholds,
+    slots: Semaphore,
+    /// A namespace gets one slot at a time, so that it cannot starve the others or pause a pod twice.
+    namespaces: KeyedSemaphore<Option<String>>,
+}
+
+impl Copier {
+    async fn run(
+        self: Arc<Self>,
+        volume: Arc<PersistentVolume>,
+        cache: Cache<PersistentVolume>,
+        cancel: CancellationToken,
+    ) {
+        let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
+        let failures = FailureLog::new(
+            "copy a volume",
+            "fix the cause, or delete the VolumeSnapshot or the new PVC",
+        );
+        loop {
+            let copied = self.copy(&volume, &cache, &cancel).await;
+            if cancel.is_cancelled() {
+                return;
+            }
+            let annotations = match &copied {
+                Ok(()) => json!({COPIED_AT: format!("{:.0}", jiff::Timestamp::now()), ERROR: null}),
+                Err(error) => json!({ERROR: error.to_string()}),
+            };
+            let patch = Patch::Merge(json!({"metadata": {"uid": volume.uid(), "annotations": annotations}}));
+            let api = self.client.api::<PersistentVolume>();
+            let reported = api.patch("", volume.name(), "status", &patch).await;
+            match copied.and(reported.map_err(Into::into)) {
+                Ok(_) => return tracing::info!(volume = volume.name(), "copied a volume"),
+                Err(error) => failures.failed(&format!("{}: {error}", volume.name())),
+            }
+            cancel
+                .run_until_cancelled(tokio::time::sleep(backoff.next_delay()))
+                .await;
+        }
+    }
+
+    async fn copy(
+        self: &Arc<Self>,
+        volume: &PersistentVolume,
+        cache: &Cache<PersistentVolume>,
+        cancel: &CancellationToken,
+    ) -> anyhow::Result<()> {
+        let namespace = volume.labels().get(NAMESPACE).cloned();
+        let slot = self.wait_for_slot(namespace);
+        let _slot = cancel.run_until_cancelled(slot).await.context("cancelled")?;
+        let key = ObjectKey::new("", pending_source(volume).unwrap_or_default());
+        let find = || {
+            let source = cache.get(&key).and_then(|source| check_source(volume, &source));
+            source.context("the source was deleted before it was copied")
+        };
+        let (source, claim) = find()?;
+        let target = ProvisionedVolume::from_volume(volume).context("not a volume of the built-in provisioner")?;
+        self.copy_data(source, target, claim, cancel).await?;
+        find().map(drop)
+    }
+
+    pub(crate) async fn wait_for_slot(&self, namespace: Option<String>) -> impl Send + use<'_> {
+        (self.namespaces.acquire(namespace).await, self.slots.acquire().await)
+    }
+
+    /// The caller holds a slot for the claim's namespace.
+    pub(crate) async fn copy_data(
+        self: &Arc<Self>,
+        source: PathBuf,
+        target: ProvisionedVolume,
+        claim: ObjectReference,
+        cancel: &CancellationToken,
+    ) -> std::io::Result<Option<FileIndex>> {
+        let copier = self.clone();
+        let cancel = cancel.clone();
+        tokio::task::spawn_blocking(move || {
+            super::create(&source, &target, &copier.eviction, &cancel, || copier.pause(&claim))
+        })
+        .await?
+    }
+
+    pub(crate) fn cgroups(&self) -> &CgroupManager {
+        &self.cgroups
+    }
+
+    pub(crate) fn disk_thresholds(&self) -> &DiskThresholds {
+        &self.eviction
+    }
+
+    pub(crate) async fn pods_synced(&self) {
+        self.pods.synced().await;
+    }
+
+    /// The pods that can write to the PVC.
+    pub(crate) fn writers_of(&self, claim: &ObjectReference) -> Vec<Arc<Pod>> {
+        let is_writer = |pod: &Arc<Pod>| {
+            let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+            let writable = PodVolumeSource::Claim {
+                name: claim.name.clone().unwrap_or_default(),
+                read_only: false,
+            };
+            pod.metadata.namespace == claim.namespace
+                && volumes.any(|it| PodVolumeSource::classify(pod, it) == writable)
+        };
+        self.pods.list().into_iter().filter(is_writer).collect()
+    }
+
+    fn pause(&self, claim: &ObjectReference) -> Vec<FrozenCgroup> {
+        let freeze = |pod: &Arc<Pod>| {
+            let cgroup = self.cgroups.pod_path(pod);
+            // A pod that is not running has no cgroup.
+            self.cgroups
+                .directory("pids", &cgroup)
+                .filter(|directory| directory.exists())?;
+            tracing::info!(pod = %pod.key(), "pausing a pod to finish copying its volume");
+            let frozen = FrozenCgroup::new(&self.cgroups, &cgroup);
+            frozen
+                .inspect_err(|error| tracing::warn!(%error, pod = %pod.key(), "cannot pause a pod"))
+                .ok()
+        };
+        self.writers_of(claim).iter().filter_map(freeze).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_must_be_intact_and_belong_to_the_same_claim() -> anyhow::Result<()> {
+        let target =
+            json!({"metadata": {"creationTimestamp": "2026-01-02T00:00:00Z", "annotations": {SOURCE_CLAIM: "1"}}});
+        let target = PersistentVolume::from_value(target)?;
+        for (claim, phase, day, expected) in [
+            ("1", "Bound", 1, true),
+            ("2", "Bound", 3, false),
+            ("1", "Released", 3, true),
+            ("1", "Released", 1, false),
+        ] {
+            let source = PersistentVolume::from_value(json!({
+                "metadata": {"name": "pvc-1", "annotations": {"pv.kubernetes.io/provisioned-by": "keelson.dev/node-folder"}},
+                "spec": {"local": {"path": "/v/pvc-1"}, "claimRef": {"uid": claim}},
+                "status": {"phase": phase, "lastPhaseTransitionTime": format!("2026-01-0{day}T00:00:00Z")}}))?;
+            assert_eq!(
+                check_source(&target, &source).is_some(),
+                expected,
+                "{claim} {phase} {day}"
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,324 @@
+use super::*;
+use kubelet_base::threshold::{EvictionSignal, EvictionThreshold, ThresholdValue};
+use std::io::Read as _;
+use std::os::fd::{AsRawFd as _, FromRawFd as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Everything about a tree that a copy keeps.
+const DESCRIBE: &str = r"find . -printf '%p %y %m %U:%G %n %T@ %l\n' | sort; find . -type f -size -2M | sort | xargs cksum
+    find . ! -type l | sort | xargs getfattr -d -m -";
+
+/// A directory that has the volume `source`, on a file system of its own.
+pub(crate) struct Disk(pub tempfile::TempDir);
+
+impl Disk {
+    pub(crate) fn new(kind: &str) -> Self {
+        testing::require_root();
+        testing::require_programs(&[&format!("mkfs.{kind}"), "getfattr", "setfacl"]);
+        let disk = Self(tempfile::tempdir().unwrap());
+        disk.sh(&format!(
+            "truncate -s 320M image; mkfs.{kind} -q image; mount -o loop image $PWD; mkdir $PWD/source"
+        ));
+        disk
+    }
+
+    pub(crate) fn sh(&self, script: &str) -> String {
+        let output = Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(&self.0)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    pub(crate) fn describe(&self, directory: &str) -> String {
+        self.sh(&format!("cd {directory}; {DESCRIBE}"))
+    }
+
+    fn copy<P>(&self, pause: impl FnOnce() -> P) -> io::Result<()> {
+        self.copy_with(&DiskThresholds::default(), &CancellationToken::new(), pause)
+    }
+
+    fn copy_with<P>(
+        &self,
+        eviction: &DiskThresholds,
+        cancel: &CancellationToken,
+        pause: impl FnOnce() -> P,
+    ) -> io::Result<()> {
+        let target = ProvisionedVolume {
+            path: self.0.path().join("volumes/copy"),
+            is_device: false,
+            size: 1 << 30,
+        };
+        create(&self.0.path().join("source"), &target, eviction, cancel, pause).map(drop)
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let _ = nix::mount::umount2(self.0.path(), nix::mount::MntFlags::MNT_DETACH);
+    }
+}
+
+#[test]
+fn copy_keeps_metadata_and_follows_no_symlink_as_root() {
+    for kind in ["ext4", "xfs"] {
+        let disk = Disk::new(kind);
+        disk.sh(
+            "mkdir other; echo secret > other/file; cd source; mkdir -m 2750 dir; echo a > dir/file; ln dir/file hard
+            ln -s $PWD/../other absolute; ln -s ../other/file relative; ln -s nowhere dangling; ln relative linked-link
+            mkfifo fifo; mknod null c 1 3; truncate -s 10G sparse; echo end >> sparse; chown -hR 7:8 .; chmod 4711 hard
+            setfattr -n user.note -v text hard; setfacl -m u:9:r hard; setfacl -dm u:9:rwx dir
+            setfattr -n security.capability -v 0x0100000200200000000000000000000000000000 hard",
+        );
+        let other = disk.describe("other");
+        disk.copy(|| panic!("an idle volume needs no pause")).unwrap();
+        assert_eq!(disk.describe("volumes/copy"), disk.describe("source"), "{kind}");
+        assert_eq!(disk.sh("tail -c 4 volumes/copy/sparse; ls -A volumes"), "end\ncopy\n");
+        assert_eq!(disk.describe("other"), other);
+    }
+}
+
+#[test]
+fn later_passes_apply_every_kind_of_change_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("mkdir other staging; echo secret > other/file; cd source; mkdir d; echo a > d/file; ln d/file hard; ln -s $PWD/../other link");
+    let (source, other) = (disk.0.path().join("source"), disk.describe("other"));
+    let mut mirror = Mirror::new(&source, &disk.0.path().join("staging"), &|| Ok(())).unwrap();
+    for change in [
+        "true",
+        "touch -r hard ../time; echo b > hard; touch -r ../time hard",
+        "setfacl -dm u:9:rwx d",
+        "chmod 600 hard",
+        "rm link; mkdir link; echo mine > link/file",
+        "mv d e; ln -s $PWD/../other d",
+        "rm hard; setfacl -k e",
+        "rm -r e; echo c > e",
+    ] {
+        disk.sh(&format!("cd source; {change}"));
+        assert!(!mirror.pass().unwrap(), "{change}");
+        assert!(converge(&mut mirror, 2).unwrap(), "{change}");
+        // The staging directory holds an additional link.
+        disk.sh("rm -rf seen; cp -a staging/data seen");
+        assert_eq!(disk.describe("seen"), disk.describe("source"), "{change}");
+    }
+    assert_eq!(disk.describe("other"), other);
+}
+
+#[test]
+fn copy_of_a_busy_volume_is_from_one_instant_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("cd source; touch $(seq 100)");
+    let (running, is_done) = (parking_lot::FairMutex::new(()), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for step in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                let _running = running.lock();
+                let file = File::options()
+                    .write(true)
+                    .open(disk.0.path().join(format!("source/{}", step % 100 + 1)));
+                file.unwrap().set_len(step / 100).unwrap();
+            }
+        });
+        let copied = disk.copy(|| running.lock());
+        is_done.store(true, Ordering::Relaxed);
+        copied.unwrap();
+    });
+    let sizes = disk.sh("cd volumes/copy; stat -c %s $(seq 100 -1 1)");
+    let sizes: Vec<u64> = sizes.lines().map(|size| size.parse().unwrap()).collect();
+    assert!(sizes.is_sorted() && sizes[99] - sizes[0] <= 1, "{sizes:?}");
+}
+
+#[test]
+fn volume_larger_than_the_free_space_needs_reflinks_as_root() {
+    for (kind, expected, left) in [
+        ("xfs", None, "copy\n"),
+        ("ext4", Some("the disk has too little free space"), ""),
+    ] {
+        let disk = Disk::new(kind);
+        disk.sh("yes | head -c 160M > source/file");
+        let error = disk.copy(|| ()).err().map(|error| error.to_string());
+        assert_eq!(error.as_deref().and_then(|error| error.split(':').next()), expected);
+        assert_eq!(disk.sh("ls -A volumes"), left);
+    }
+}
+
+#[test]
+fn interrupted_copy_restarts_and_finished_copy_is_kept_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("mkdir -p volumes/.copy.partial/data/stale source/mounted; mount -t tmpfs none source/mounted; touch source/first");
+    disk.copy(|| ()).unwrap();
+    disk.sh("touch source/second; mkdir volumes/.copy.partial");
+    disk.copy(|| ()).unwrap();
+    assert_eq!(disk.sh("cd volumes; find ."), ".\n./copy\n./copy/first\n");
+}
+
+#[test]
+fn missing_or_too_deep_source_is_rejected_as_root() {
+    let disk = Disk::new("ext4");
+    let deep = format!("mkdir -p source/{}", "d/".repeat(mirror::MAX_DEPTH + 1));
+    for (script, expected) in [
+        (deep.as_str(), "levels of directories"),
+        ("rm -r source", "has no data"),
+    ] {
+        disk.sh(script);
+        let error = disk.copy(|| ()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+        assert_eq!(disk.sh("ls -A volumes"), "");
+    }
+}
+
+/// Starts a direct write of 4096 zeros, which stays in flight until the result is called. Its buffer is a page that
+/// userfaultfd(2) withholds.
+fn start_direct_write(path: &Path) -> impl FnOnce() + use<> {
+    const UFFDIO_API: libc::Ioctl = 0xc018_aa3f;
+    const UFFDIO_REGISTER: libc::Ioctl = 0xc020_aa00;
+    const MAPPING_SIZE: usize = 64 << 10;
+    // SAFETY: the descriptor and the mapping are new, and the arrays have the layouts of the requests' structures.
+    let (mut faults, buffer) = unsafe {
+        let descriptor = libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC) as i32;
+        assert_eq!(libc::ioctl(descriptor, UFFDIO_API, [0xaa_u64, 0, 0].as_mut_ptr()), 0);
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+        let buffer = libc::mmap(std::ptr::null_mut(), MAPPING_SIZE, libc::PROT_READ, flags, -1, 0) as u64;
+        let mut missing_pages = [buffer, MAPPING_SIZE as u64, 1, 0];
+        assert_eq!(libc::ioctl(descriptor, UFFDIO_REGISTER, missing_pages.as_mut_ptr()), 0);
+        (File::from_raw_fd(descriptor), buffer)
+    };
+    let file = File::options()
+        .write(true)
+        .custom_flags(libc::O_DIRECT)
+        .open(path)
+        .unwrap();
+    // SAFETY: the buffer is never unmapped.
+    let write = std::thread::spawn(move || unsafe { libc::pwrite(file.as_raw_fd(), buffer as *const _, 4096, 0) });
+    faults.read_exact(&mut [0; 32]).unwrap();
+    move || {
+        drop(faults);
+        assert_eq!(write.join().unwrap(), 4096);
+    }
+}
+
+#[test]
+fn direct_write_that_ends_after_the_file_was_read_is_copied_as_root() {
+    let disk = Disk::new("ext4");
+    // Only a write over existing blocks lets the file be read meanwhile.
+    disk.sh("mkdir staging; yes | head -c 4096 > source/data; ln source/data source/link; sync -f .");
+    let source = disk.0.path().join("source");
+    let mut mirror = Mirror::new(&source, &disk.0.path().join("staging"), &|| Ok(())).unwrap();
+    let finish_write = start_direct_write(&source.join("data"));
+    assert!(converge(&mut mirror, 3).unwrap());
+    finish_write();
+    disk.sh("echo commit > source/log");
+    assert!(converge(&mut mirror, 3).unwrap());
+    disk.sh("diff -r source staging/data");
+}
+
+/// Makes a system call fail with EPERM in this thread, as a container's filter does.
+fn deny_system_call(number: libc::c_long) {
+    let instruction = |code: u32, jf, k| libc::sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf,
+        k,
+    };
+    let mut filter = [
+        instruction(libc::BPF_LD | libc::BPF_ABS, 0, 0),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ, 1, number as u32),
+        instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | libc::EPERM as u32),
+        instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+    ];
+    let program = libc::sock_fprog {
+        len: filter.len() as u16,
+        filter: filter.as_mut_ptr(),
+    };
+    // SAFETY: the call reads the program, which points to that many instructions.
+    let result = unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) };
+    assert_eq!(result, 0);
+}
+
+#[test]
+fn copy_needs_no_quotas_and_its_errors_name_the_file_as_root() {
+    for (denied, expected) in [
+        (libc::SYS_quotactl_fd, None),
+        (
+            libc::SYS_mknodat,
+            Some(r#"cannot copy "/dir/fifo": Operation not permitted (os error 1)"#),
+        ),
+    ] {
+        let disk = Disk::new("ext4");
+        disk.sh("mkdir source/dir; mkfifo source/dir/fifo");
+        let copy = std::thread::spawn(move || {
+            deny_system_call(denied);
+            disk.copy(|| ()).err().map(|error| error.to_string())
+        });
+        assert_eq!(copy.join().unwrap().as_deref(), expected);
+    }
+}
+
+#[test]
+fn copy_that_would_cause_evictions_does_not_start_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("yes | head -c 90M > source/file; sync -f .");
+    // A copy notices this as soon as it starts.
+    let cancelled = CancellationToken::new();
+    cancelled.cancel();
+    for (signal, percent, expected) in [
+        (EvictionSignal::ImageFs, 35.0, "too little free space"),
+        (EvictionSignal::ImageFsInodes, 99.5, "too few free inodes"),
+        (EvictionSignal::ImageFs, 1.0, "cancelled"),
+        (EvictionSignal::NodeFs, 35.0, "cancelled"),
+    ] {
+        let threshold = EvictionThreshold {
+            signal,
+            floor: ThresholdValue::Part(percent),
+            grace: std::time::Duration::ZERO,
+            reclaim: None,
+        };
+        let eviction = DiskThresholds {
+            thresholds: vec![threshold],
+            node_fs: "/".into(),
+            image_fs: disk.0.path().into(),
+        };
+        let error = disk.copy_with(&eviction, &cancelled, || ()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{signal:?} {percent}: {error}");
+    }
+}
+
+#[test]
+fn index_shows_the_changes_that_keep_size_and_modification_time_as_root() {
+    let disk = Disk::new("ext4");
+    let copy = || {
+        let target = ProvisionedVolume {
+            path: disk.0.path().join("copy"),
+            is_device: false,
+            size: 1 << 20,
+        };
+        walk::remove(&target.path).unwrap();
+        let source = disk.0.path().join("source");
+        let created = create(
+            &source,
+            &target,
+            &DiskThresholds::default(),
+            &CancellationToken::new(),
+            || (),
+        );
+        created.unwrap().unwrap()
+    };
+    disk.sh("cd source; mkdir a b; echo 1 > a/v; echo 2 > b/v; echo 3 > v; touch -d 2020-01-01 a/v b/v v");
+    for (change, expected) in [
+        ("true", false),
+        ("echo line >> log", false),
+        ("echo line >> log", false),
+        ("cp -p v unpacked; rm log", false),
+        ("echo 4 > v; touch -d 2020-01-01 v", true),
+        ("cp -p a/v new; mv new v", true),
+        ("mv a old; mv b a", true),
+    ] {
+        let previous = FileIndex::from_bytes(copy().as_bytes());
+        disk.sh(&format!("cd source; {change}"));
+        assert_eq!(copy().has_hidden_change(previous), expected, "{change}");
+    }
+}
