@@ -13,9 +13,10 @@ use ipnet::IpNet;
 use serde::Deserialize;
 
 use crate::controllers::certificates::{SigningCa, SigningConfig};
-use crate::controllers::horizontal_pod_autoscaler::{AutoscalerSettings as Autoscaling, StartupPeriods};
 use crate::controllers::node_zones::EvictionRates;
-use crate::controllers::{ALIASES, NAMES, node_ipam::NodeCidrPool};
+use crate::controllers::{ALIASES, NAMES};
+use kube_controller_manager_network::node_ipam::NodeCidrPool;
+use kube_controller_manager_workloads::horizontal_pod_autoscaler::{AutoscalerSettings as Autoscaling, StartupPeriods};
 
 /// Upstream configuration keys that are accepted and ignored. Keys that would protect an object from deletion or choose
 /// a signer are rejected instead.

@@ -3,26 +3,8 @@
 //! It talks only to kube-apiserver, over gRPC, and stores nothing: after a restart every controller relists.
 
 mod aggregated;
-mod cached_pod;
-mod clock;
-mod conditions;
 pub mod config;
 pub mod controllers;
-mod custom_resources;
-mod disrupt;
-mod history;
-mod intstr;
-mod label_index;
-mod ownership;
-mod pod_control;
-mod pods;
-mod refused_deletions;
-mod replacement_backoff;
-mod selecting;
-mod semantic;
-pub mod setup;
-mod storage_metrics;
-mod volume_metrics;
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -35,12 +17,14 @@ use daemon::cli::RestartRequired;
 use daemon::health::HealthScope;
 use daemon::http::AdminServer;
 use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
+use kube_controller_manager_shared::setup::ControllerSetup;
+use kube_controller_manager_storage::{storage_metrics, volume_metrics};
 use prometheus::{IntGaugeVec, Opts, Registry};
 
 use config::{Config, LeaderElectionConfig};
+use controllers::ControllerInputs;
 use controllers::fast_failover::StandbyHeartbeats;
 use controllers::node_heartbeats::NodeHeartbeats;
-use setup::ControllerSetup;
 
 const NAME: &str = "kube-controller-manager";
 
@@ -63,7 +47,6 @@ async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) 
     );
     daemon::notify::ready(&shutdown);
 
-    let config = Arc::new(config);
     let outcome = match config.leader_election {
         Some(election) => run_with_leader_election(client, config, election, metrics, &registry, &shutdown).await,
         None => {
@@ -103,17 +86,18 @@ fn admin_server(
 
 fn controllers(
     client: Client,
-    config: Arc<Config>,
+    config: Config,
     metrics: controller::WorkqueueMetrics,
     registry: &Registry,
     heartbeats: Arc<NodeHeartbeats>,
     shutdown: Shutdown,
 ) -> ControllerSetup {
-    let names = config.controllers.clone();
-    let mut setup = ControllerSetup::new(client, config, metrics, shutdown);
-    setup.heartbeats = heartbeats;
-    controllers::start(&mut setup, &names);
-    storage_metrics::start(&mut setup, registry);
+    let inputs = ControllerInputs {
+        heartbeats,
+        ..ControllerInputs::new(config)
+    };
+    let mut setup = controllers::register(client, &inputs, metrics, shutdown);
+    storage_metrics::start(&mut setup, inputs.storage_counters, registry);
     volume_metrics::start(&mut setup, registry);
     setup
 }
@@ -121,7 +105,7 @@ fn controllers(
 /// Competes for the Lease, runs the controllers while holding it and releases it after the last write.
 async fn run_with_leader_election(
     client: Client,
-    config: Arc<Config>,
+    config: Config,
     election: LeaderElectionConfig,
     metrics: controller::WorkqueueMetrics,
     registry: &Registry,

@@ -13,10 +13,12 @@ enum Coverage {
     Reason(&'static str),
 }
 
-const CONTROLLERS: &str = "controller-manager/src/controllers/workload_growth_tests.rs";
-const AUTOSCALER: &str = "controller-manager/src/controllers/horizontal_pod_autoscaler/plan_tests.rs";
-const VOLUME_BINDER: &str = "controller-manager/src/controllers/persistent_volume/claim.rs";
-const SNAPSHOTS: &str = "controller-manager/src/controllers/local_snapshot/plan.rs";
+const CONTROLLERS: &str = "controller-manager/src/controllers/growth_tests.rs";
+const WORKLOADS: &str = "controller-manager/workloads/src/growth_tests.rs";
+const ENDPOINTS: &str = "controller-manager/network/src/growth_tests.rs";
+const AUTOSCALER: &str = "controller-manager/workloads/src/horizontal_pod_autoscaler/plan_tests.rs";
+const VOLUME_BINDER: &str = "controller-manager/storage/src/persistent_volume/claim.rs";
+const SNAPSHOTS: &str = "controller-manager/storage/src/local_snapshot/plan.rs";
 const SCHEDULER: &str = "scheduler/src/scheduler/isolation_tests.rs";
 const KUBELET: &str = "kubelet/pods/src/growth_tests.rs";
 const PROXY: &str = "kube-proxy/src/growth_tests.rs";
@@ -36,9 +38,9 @@ const COVERAGE: &[(&str, Coverage)] = &[
             (GATEWAY, "objects_that_an_ingress_refers_to"),
         ]),
     ),
-    ("cronjobs", Tests(&[(CONTROLLERS, "cron_job_growth_is_bounded")])),
-    ("daemonsets", Tests(&[(CONTROLLERS, "daemon_set_growth_is_bounded")])),
-    ("deployments", Tests(&[(CONTROLLERS, "deployment_growth_is_bounded")])),
+    ("cronjobs", Tests(&[(WORKLOADS, "cron_job_growth_is_bounded")])),
+    ("daemonsets", Tests(&[(WORKLOADS, "daemon_set_growth_is_bounded")])),
+    ("deployments", Tests(&[(WORKLOADS, "deployment_growth_is_bounded")])),
     ("events", Reason("daemons write events, and plan nothing from them")),
     ("grpcroutes", ROUTE),
     (
@@ -47,7 +49,7 @@ const COVERAGE: &[(&str, Coverage)] = &[
     ),
     ("httproutes", ROUTE),
     ("ingresses", Tests(&[(GATEWAY, "ingress_spec")])),
-    ("jobs", Tests(&[(CONTROLLERS, "job_growth_is_bounded")])),
+    ("jobs", Tests(&[(WORKLOADS, "job_growth_is_bounded")])),
     ("leases", API_SERVER_ONLY),
     (
         "localsubjectaccessreviews",
@@ -63,7 +65,7 @@ const COVERAGE: &[(&str, Coverage)] = &[
     ),
     (
         "poddisruptionbudgets",
-        Tests(&[(CONTROLLERS, "disruption_budget_growth_is_bounded")]),
+        Tests(&[(WORKLOADS, "disruption_budget_growth_is_bounded")]),
     ),
     (
         "pods",
@@ -75,10 +77,10 @@ const COVERAGE: &[(&str, Coverage)] = &[
         ]),
     ),
     ("referencegrants", ROUTE_POLICY),
-    ("replicasets", Tests(&[(CONTROLLERS, "replica_set_growth_is_bounded")])),
+    ("replicasets", Tests(&[(WORKLOADS, "replica_set_growth_is_bounded")])),
     (
         "replicationcontrollers",
-        Tests(&[(CONTROLLERS, "replication_controller_growth_is_bounded")]),
+        Tests(&[(WORKLOADS, "replication_controller_growth_is_bounded")]),
     ),
     (
         "resourceclaims",
@@ -105,15 +107,12 @@ const COVERAGE: &[(&str, Coverage)] = &[
     (
         "services",
         Tests(&[
-            (CONTROLLERS, "service_growth_is_bounded"),
+            (ENDPOINTS, "service_growth_is_bounded"),
             (KUBELET, "service_growth_is_bounded"),
             (PROXY, "services"),
         ]),
     ),
-    (
-        "statefulsets",
-        Tests(&[(CONTROLLERS, "stateful_set_growth_is_bounded")]),
-    ),
+    ("statefulsets", Tests(&[(WORKLOADS, "stateful_set_growth_is_bounded")])),
     ("tcproutes", ROUTE),
     ("tlsroutes", ROUTE),
     ("udproutes", ROUTE),

@@ -15,7 +15,7 @@ use ring::hmac;
 use serde_json::json;
 
 use super::token_cleaner;
-use crate::setup::ControllerSetup;
+use kube_controller_manager_shared::setup::ControllerSetup;
 
 /// Followed by the token ID.
 const SIGNATURE_KEY_PREFIX: &str = "jws-kubeconfig-";
@@ -105,7 +105,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::pods::testing::now;
+    use kube_controller_manager_shared::testing::now;
 
     #[test]
     fn signature_is_a_detached_jws() {

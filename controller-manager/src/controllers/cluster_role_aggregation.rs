@@ -8,8 +8,8 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client};
 use controller::{Action, Error};
 
-use crate::semantic;
-use crate::setup::{ControllerSetup, enqueue};
+use kube_controller_manager_shared::semantic;
+use kube_controller_manager_shared::setup::{ControllerSetup, enqueue};
 
 /// The role with its aggregated rules, or `None` if it is up to date or not aggregated.
 pub(crate) fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<ClusterRole> {

@@ -40,8 +40,8 @@ use super::garbage_collector_plan::{
     DeletionPolicy, Dependent, FOREGROUND, ORPHAN, OwnerChange, OwnerState, has_finalizer, is_deleting_dependents, plan,
 };
 use crate::aggregated::{AggregatedDiscovery, AggregatedResource};
-use crate::custom_resources::resource;
-use crate::setup::{ControllerSetup, OWNER};
+use kube_controller_manager_shared::custom_resources::resource;
+use kube_controller_manager_shared::setup::{ControllerSetup, OWNER};
 
 /// How long a not-found result is reused, so that thousands of dependents do not each query for the owner.
 const ABSENT_OWNER_TTL: Duration = Duration::from_secs(10);
@@ -120,12 +120,11 @@ impl MonitoredResources {
     }
 }
 
-pub(crate) fn start(setup: &mut ControllerSetup) {
+pub(crate) fn start(setup: &mut ControllerSetup, workers: usize) {
     let queue: Queue<ObjectId> = setup.queue("garbage_collector");
     let client = setup.client.clone();
     let shutdown = setup.shutdown.clone();
     let events = setup.events("garbage-collector-controller");
-    let workers = setup.config.concurrent_gc_syncs;
     let watched = MonitorManager {
         client,
         queue: queue.clone(),

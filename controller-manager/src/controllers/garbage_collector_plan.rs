@@ -131,7 +131,7 @@ fn plan_finalization<I: Clone>(meta: &ObjectMeta, dependents: &[Dependent<I>]) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pods::testing::ago;
+    use kube_controller_manager_shared::testing::ago;
 
     fn object(deleting: bool, finalizers: &[&str]) -> ObjectMeta {
         ObjectMeta {

@@ -18,7 +18,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan};
 use serde_json::{Value, json};
 
-use crate::setup::ControllerSetup;
+use kube_controller_manager_shared::setup::ControllerSetup;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const TRACKING_CONFIG_MAP: &str = "kube-apiserver-legacy-service-account-token-tracking";
@@ -114,10 +114,9 @@ fn collect_secret_names(value: &Value, names: &mut HashSet<String>) {
     }
 }
 
-pub(crate) fn start(setup: &mut ControllerSetup) {
+pub(crate) fn start(setup: &mut ControllerSetup, period: Duration) {
     let client = setup.client.clone();
     let shutdown = setup.shutdown.clone();
-    let period = setup.config.legacy_token_clean_up_period;
     let queue = setup.queue("legacy_token_cleaner");
     queue.add(ObjectKey::new("", "sweep"));
     setup.task(move |caches| async move {
@@ -213,7 +212,7 @@ impl LegacyTokenCleaner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pods::testing::now;
+    use kube_controller_manager_shared::testing::now;
 
     const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 

@@ -1,4 +1,5 @@
-//! The controllers, one per file, and the table that starts them.
+//! The table that starts all controllers, and the controllers of nodes, namespaces, credentials and garbage collection.
+//! Those of workloads, storage and the network have their own crates.
 //!
 //! A new controller needs its ClusterRole in `apiserver/access/src/authz/bootstrap.txt`; without it, the caches of all
 //! controllers stay empty.
@@ -6,76 +7,59 @@
 //! A controller's `plan` is pure: no clock, cache or client. Its `reconcile` reads the caches, calls `plan` and applies
 //! the result.
 
-mod acme;
-mod admitted_labels;
-pub(crate) mod attach_detach;
 pub(crate) mod bootstrap_signer;
 pub(crate) mod certificates;
 pub(crate) mod cluster_role_aggregation;
-pub(crate) mod cronjob;
-pub(crate) mod daemonset;
-mod daemonset_backoff;
-pub(crate) mod deployment;
 pub(crate) mod device_taint_eviction;
-pub(crate) mod disruption;
-mod endpoint_budget;
-pub(crate) mod endpoints;
-pub(crate) mod endpointslice;
-pub(crate) mod endpointslice_mirroring;
-pub(crate) mod ephemeral_volume;
 pub(crate) mod fast_failover;
 pub(crate) mod garbage_collector;
 mod garbage_collector_absent;
 pub(crate) mod garbage_collector_plan;
-pub(crate) mod gateway_addresses;
-pub(crate) mod horizontal_pod_autoscaler;
-mod host_owners;
-pub(crate) mod ingress_informers;
-pub(crate) mod job;
+#[cfg(test)]
+mod growth_tests;
 pub(crate) mod legacy_tokens;
-mod local_snapshot;
 pub(crate) mod namespace;
 mod namespace_sweeps;
 pub(crate) mod node_heartbeats;
-pub(crate) mod node_ipam;
 pub(crate) mod node_lifecycle;
 pub(crate) mod node_zones;
-pub(crate) mod persistent_volume;
 mod pod_certificate_cleaner;
 pub(crate) mod pod_gc;
-pub(crate) mod replicas;
-pub(crate) mod replicaset;
 pub(crate) mod resource_claim;
 pub(crate) mod resource_quota;
 pub(crate) mod root_ca;
 pub(crate) mod service_account;
-pub(crate) mod service_cidrs;
-pub(crate) mod service_lb;
-mod service_limits;
-pub(crate) mod service_pods;
-pub(crate) mod stale_disruption;
-pub(crate) mod statefulset;
-pub(crate) mod statefulset_claims;
 mod storage_migration;
-pub(crate) mod storage_protection;
 pub(crate) mod taint_eviction;
 pub(crate) mod token_cleaner;
 pub(crate) mod token_secrets;
-mod topology_hints;
 pub(crate) mod trust_bundle_publisher;
 pub(crate) mod ttl;
-pub(crate) mod ttl_after_finished;
-pub(crate) mod volume_attributes_class;
-mod volume_backup;
-pub(crate) mod volume_expander;
-mod volume_move;
-#[cfg(test)]
-mod workload_growth_tests;
+
+use std::sync::Arc;
 
 use api::apps::v1::ReplicaSet;
 use api::core::v1::ReplicationController;
+use client::Client;
+use controller::WorkqueueMetrics;
+use daemon::Shutdown;
 
-use crate::setup::ControllerSetup;
+use self::node_heartbeats::NodeHeartbeats;
+use crate::config::Config;
+use kube_controller_manager_network::{
+    acme, endpoints, endpointslice, endpointslice_mirroring, gateway_addresses, host_owners, node_ipam, service_cidrs,
+    service_lb, service_limits,
+};
+use kube_controller_manager_shared::setup::ControllerSetup;
+use kube_controller_manager_storage::storage_metrics::StorageCounters;
+use kube_controller_manager_storage::{
+    attach_detach, ephemeral_volume, local_snapshot, persistent_volume, storage_protection, volume_attributes_class,
+    volume_backup, volume_expander, volume_move,
+};
+use kube_controller_manager_workloads::{
+    cronjob, daemonset, deployment, disruption, horizontal_pod_autoscaler, job, replicaset, statefulset,
+    ttl_after_finished,
+};
 
 /// Controller names for flags and configuration files, in start order.
 pub(crate) const NAMES: [&str; CONTROLLERS.len()] = {
@@ -139,96 +123,168 @@ pub(crate) const ALIASES: [(&str, &str); 41] = [
 ];
 
 /// Each controller's name and start function.
-const CONTROLLERS: [(&str, fn(&mut ControllerSetup)); 51] = [
-    ("namespace-controller", namespace::start),
-    ("serviceaccount-controller", service_account::start),
-    ("serviceaccount-token-controller", token_secrets::start),
-    ("root-ca-certificate-publisher-controller", root_ca::start),
-    ("node-ipam-controller", node_ipam::start),
-    ("node-lifecycle-controller", node_lifecycle::start),
-    ("taint-eviction-controller", taint_eviction::start),
-    ("deployment-controller", deployment::start),
-    ("replicaset-controller", |setup| {
-        let workers = setup.config.concurrent_replicaset_syncs;
+const CONTROLLERS: [(&str, fn(&mut ControllerSetup, &ControllerInputs)); 51] = [
+    ("namespace-controller", |setup, inputs| {
+        namespace::start(setup, inputs.config.concurrent_namespace_syncs)
+    }),
+    ("serviceaccount-controller", |setup, _| service_account::start(setup)),
+    ("serviceaccount-token-controller", |setup, inputs| {
+        token_secrets::start(setup, inputs.config.root_ca.clone())
+    }),
+    ("root-ca-certificate-publisher-controller", |setup, inputs| {
+        root_ca::start(setup, inputs.config.root_ca.clone())
+    }),
+    ("node-ipam-controller", |setup, inputs| {
+        node_ipam::start(setup, &inputs.config.pools)
+    }),
+    ("node-lifecycle-controller", |setup, inputs| {
+        node_lifecycle::start(setup, &inputs.config, inputs.heartbeats.clone())
+    }),
+    ("taint-eviction-controller", |setup, _| taint_eviction::start(setup)),
+    ("deployment-controller", |setup, inputs| {
+        deployment::start(setup, inputs.config.concurrent_deployment_syncs)
+    }),
+    ("replicaset-controller", |setup, inputs| {
+        let workers = inputs.config.concurrent_replicaset_syncs;
         replicaset::start::<ReplicaSet>(setup, workers);
     }),
-    ("replicationcontroller-controller", |setup| {
-        let workers = setup.config.concurrent_rc_syncs;
+    ("replicationcontroller-controller", |setup, inputs| {
+        let workers = inputs.config.concurrent_rc_syncs;
         replicaset::start::<ReplicationController>(setup, workers);
     }),
-    ("daemonset-controller", daemonset::start),
-    ("job-controller", job::start),
-    ("cronjob-controller", cronjob::start),
-    ("ttl-after-finished-controller", ttl_after_finished::start),
-    ("statefulset-controller", statefulset::start),
-    ("endpoints-controller", endpoints::start),
-    ("endpointslice-controller", |setup| {
-        endpointslice::start(setup);
+    ("daemonset-controller", |setup, inputs| {
+        daemonset::start(setup, inputs.config.concurrent_daemonset_syncs)
+    }),
+    ("job-controller", |setup, inputs| {
+        job::start(setup, inputs.config.concurrent_job_syncs)
+    }),
+    ("cronjob-controller", |setup, inputs| {
+        cronjob::start(setup, inputs.config.concurrent_cron_job_syncs)
+    }),
+    ("ttl-after-finished-controller", |setup, _| {
+        ttl_after_finished::start(setup)
+    }),
+    ("statefulset-controller", |setup, inputs| {
+        statefulset::start(setup, inputs.config.concurrent_statefulset_syncs)
+    }),
+    ("endpoints-controller", |setup, inputs| {
+        endpoints::start(setup, inputs.config.concurrent_endpoint_syncs)
+    }),
+    ("endpointslice-controller", |setup, inputs| {
+        endpointslice::start(setup, inputs.config.concurrent_service_endpoint_syncs);
         service_limits::start(setup);
     }),
-    ("endpointslice-mirroring-controller", endpointslice_mirroring::start),
-    ("garbage-collector-controller", garbage_collector::start),
-    ("pod-garbage-collector-controller", pod_gc::start),
-    ("horizontal-pod-autoscaler-controller", horizontal_pod_autoscaler::start),
-    ("disruption-controller", disruption::start),
-    ("clusterrole-aggregation-controller", cluster_role_aggregation::start),
-    ("resourceclaim-controller", resource_claim::start),
-    ("resourcequota-controller", resource_quota::start),
-    ("service-cidr-controller", service_cidrs::start),
-    ("service-lb-controller", service_lb::start),
-    ("gateway-addresses-controller", gateway_addresses::start),
-    ("host-owners-controller", host_owners::start),
-    ("acme-controller", acme::start),
-    ("persistentvolume-binder-controller", persistent_volume::start),
-    ("persistentvolume-attach-detach-controller", attach_detach::start),
-    ("persistentvolume-expander-controller", volume_expander::start),
-    ("local-snapshot-controller", local_snapshot::start),
-    ("volume-backup-controller", volume_backup::start),
-    ("volume-move-controller", volume_move::start),
-    ("ephemeral-volume-controller", ephemeral_volume::start),
-    (
-        "persistentvolumeclaim-protection-controller",
-        storage_protection::start_claims,
-    ),
-    (
-        "persistentvolume-protection-controller",
-        storage_protection::start_volumes,
-    ),
-    (
-        "volumeattributesclass-protection-controller",
-        volume_attributes_class::start,
-    ),
-    ("ttl-controller", ttl::start),
-    ("bootstrap-signer-controller", bootstrap_signer::start),
-    ("token-cleaner-controller", token_cleaner::start),
-    ("legacy-serviceaccount-token-cleaner-controller", legacy_tokens::start),
-    (
-        "certificatesigningrequest-approving-controller",
-        certificates::start_approving,
-    ),
-    (
-        "certificatesigningrequest-signing-controller",
-        certificates::start_signing,
-    ),
-    (
-        "certificatesigningrequest-cleaner-controller",
-        certificates::start_cleaning,
-    ),
-    (
-        "podcertificaterequest-cleaner-controller",
-        pod_certificate_cleaner::start,
-    ),
+    ("endpointslice-mirroring-controller", |setup, inputs| {
+        endpointslice_mirroring::start(setup, inputs.config.concurrent_service_endpoint_syncs)
+    }),
+    ("garbage-collector-controller", |setup, inputs| {
+        garbage_collector::start(setup, inputs.config.concurrent_gc_syncs)
+    }),
+    ("pod-garbage-collector-controller", |setup, inputs| {
+        pod_gc::start(setup, inputs.config.terminated_pod_gc_threshold)
+    }),
+    ("horizontal-pod-autoscaler-controller", |setup, inputs| {
+        horizontal_pod_autoscaler::start(
+            setup,
+            inputs.config.horizontal_pod_autoscaler,
+            inputs.config.concurrent_horizontal_pod_autoscaler_syncs,
+        )
+    }),
+    ("disruption-controller", |setup, _| disruption::start(setup)),
+    ("clusterrole-aggregation-controller", |setup, _| {
+        cluster_role_aggregation::start(setup)
+    }),
+    ("resourceclaim-controller", |setup, _| resource_claim::start(setup)),
+    ("resourcequota-controller", |setup, _| resource_quota::start(setup)),
+    ("service-cidr-controller", |setup, _| service_cidrs::start(setup)),
+    ("service-lb-controller", |setup, _| service_lb::start(setup)),
+    ("gateway-addresses-controller", |setup, _| {
+        gateway_addresses::start(setup)
+    }),
+    ("host-owners-controller", |setup, _| host_owners::start(setup)),
+    ("acme-controller", |setup, _| acme::start(setup)),
+    ("persistentvolume-binder-controller", |setup, inputs| {
+        persistent_volume::start(setup, &inputs.storage_counters)
+    }),
+    ("persistentvolume-attach-detach-controller", |setup, inputs| {
+        attach_detach::start(setup, inputs.storage_counters.clone())
+    }),
+    ("persistentvolume-expander-controller", |setup, _| {
+        volume_expander::start(setup)
+    }),
+    ("local-snapshot-controller", |setup, _| local_snapshot::start(setup)),
+    ("volume-backup-controller", |setup, _| volume_backup::start(setup)),
+    ("volume-move-controller", |setup, _| volume_move::start(setup)),
+    ("ephemeral-volume-controller", |setup, _| ephemeral_volume::start(setup)),
+    ("persistentvolumeclaim-protection-controller", |setup, _| {
+        storage_protection::start_claims(setup)
+    }),
+    ("persistentvolume-protection-controller", |setup, _| {
+        storage_protection::start_volumes(setup)
+    }),
+    ("volumeattributesclass-protection-controller", |setup, _| {
+        volume_attributes_class::start(setup)
+    }),
+    ("ttl-controller", |setup, _| ttl::start(setup)),
+    ("bootstrap-signer-controller", |setup, _| bootstrap_signer::start(setup)),
+    ("token-cleaner-controller", |setup, _| token_cleaner::start(setup)),
+    ("legacy-serviceaccount-token-cleaner-controller", |setup, inputs| {
+        legacy_tokens::start(setup, inputs.config.legacy_token_clean_up_period)
+    }),
+    ("certificatesigningrequest-approving-controller", |setup, _| {
+        certificates::start_approving(setup)
+    }),
+    ("certificatesigningrequest-signing-controller", |setup, inputs| {
+        certificates::start_signing(setup, inputs.config.signing.clone())
+    }),
+    ("certificatesigningrequest-cleaner-controller", |setup, _| {
+        certificates::start_cleaning(setup)
+    }),
+    ("podcertificaterequest-cleaner-controller", |setup, _| {
+        pod_certificate_cleaner::start(setup)
+    }),
     (
         "kube-apiserver-serving-clustertrustbundle-publisher-controller",
-        trust_bundle_publisher::start,
+        |setup, inputs| trust_bundle_publisher::start(setup, inputs.config.root_ca.as_deref()),
     ),
-    ("device-taint-eviction-controller", device_taint_eviction::start),
-    ("storage-version-migrator-controller", storage_migration::start),
+    ("device-taint-eviction-controller", |setup, _| {
+        device_taint_eviction::start(setup)
+    }),
+    ("storage-version-migrator-controller", |setup, _| {
+        storage_migration::start(setup)
+    }),
 ];
 
-/// Registers the named controllers.
-pub fn start(setup: &mut ControllerSetup, names: &[&str]) {
-    for (_, add) in CONTROLLERS.iter().filter(|(name, _)| names.contains(name)) {
-        add(setup);
+/// What some controllers take besides the informers. It is not part of [`ControllerSetup`], so that the crates of
+/// controllers depend neither on the configuration nor on each other.
+pub struct ControllerInputs {
+    pub(crate) config: Config,
+    pub(crate) heartbeats: Arc<NodeHeartbeats>,
+    pub(crate) storage_counters: StorageCounters,
+}
+
+impl ControllerInputs {
+    pub fn new(config: Config) -> Self {
+        Self {
+            config,
+            heartbeats: Arc::default(),
+            storage_counters: StorageCounters::default(),
+        }
     }
+}
+
+/// Registers the controllers that the configuration selects.
+pub fn register(
+    client: Client,
+    inputs: &ControllerInputs,
+    metrics: WorkqueueMetrics,
+    shutdown: Shutdown,
+) -> ControllerSetup {
+    let mut setup = ControllerSetup::new(client, metrics, shutdown);
+    for (name, start) in CONTROLLERS {
+        if inputs.config.controllers.contains(&name) {
+            start(&mut setup, inputs);
+        }
+    }
+    setup
 }

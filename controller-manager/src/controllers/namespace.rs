@@ -21,9 +21,9 @@ use tokio::time::Instant;
 
 use super::namespace_sweeps::SweepBackoff;
 use crate::aggregated::{AggregatedDiscovery, AggregatedResource};
-use crate::cached_pod::CachedPod;
-use crate::custom_resources::resource;
-use crate::setup::{ControllerSetup, NAMESPACE, is_new_spec};
+use kube_controller_manager_shared::cached_pod::CachedPod;
+use kube_controller_manager_shared::custom_resources::resource;
+use kube_controller_manager_shared::setup::{ControllerSetup, NAMESPACE, is_new_spec};
 
 /// The finalizer in `spec.finalizers` that this controller removes.
 pub(crate) const FINALIZER: &str = "kubernetes";
@@ -224,7 +224,7 @@ fn condition(
     }
 }
 
-pub(crate) fn start(setup: &mut ControllerSetup) {
+pub(crate) fn start(setup: &mut ControllerSetup, workers: usize) {
     let queue = setup.queue("namespace");
     let handler_queue = queue.clone();
     setup.informers.namespaces.on_event(move |event| {
@@ -250,7 +250,6 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         }
     });
     let client = setup.client.clone();
-    let workers = setup.config.concurrent_namespace_syncs;
     setup.run("namespace", queue, workers, move |caches| {
         let controller = Arc::new(NamespaceController {
             client,
@@ -437,7 +436,7 @@ mod tests {
     use api::core::v1::NamespaceSpec;
 
     use super::*;
-    use crate::pods::testing::{ago, now};
+    use kube_controller_manager_shared::testing::{ago, now};
 
     fn namespace(finalizers: &[&str]) -> Namespace {
         let mut namespace = Namespace::default();

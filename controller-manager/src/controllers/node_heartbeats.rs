@@ -12,8 +12,8 @@ use client::Event;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use super::node_lifecycle::condition;
-use crate::clock::Now;
+use kube_controller_manager_shared::clock::Now;
+use kube_controller_manager_shared::nodes::condition;
 
 /// How often a kubelet renews its Lease by default: a quarter of the Lease's duration.
 const DEFAULT_RENEW_INTERVAL: Duration = Duration::from_secs(10);

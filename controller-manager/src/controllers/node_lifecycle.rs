@@ -21,10 +21,12 @@ use serde_json::json;
 use super::fast_failover::{self, LOST};
 use super::node_heartbeats::{NodeHeartbeats, suspect_after};
 use super::node_zones::{ClusterHealth, EvictionRates, ZoneEvictionLimiter};
-use crate::cached_pod::CachedPod;
-use crate::clock::Now;
-use crate::pods;
-use crate::setup::{ControllerSetup, NODE};
+use crate::config::Config;
+use kube_controller_manager_shared::cached_pod::CachedPod;
+use kube_controller_manager_shared::clock::Now;
+use kube_controller_manager_shared::nodes::{condition, is_ready};
+use kube_controller_manager_shared::pods;
+use kube_controller_manager_shared::setup::{ControllerSetup, NODE};
 
 pub(super) const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub(super) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -99,20 +101,6 @@ pub(crate) fn plan(observed: NodeHealthState<'_>, now: Timestamp) -> Vec<NodeCha
         changes.push(NodeChange::RequeueAfter(observed.grace - silence));
     }
     changes
-}
-
-pub(crate) fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
-    node.status
-        .as_ref()?
-        .conditions
-        .as_ref()?
-        .iter()
-        .find(|condition| condition.type_ == kind)
-}
-
-/// Whether the kubelet reports the node as ready.
-pub(crate) fn is_ready(node: &Node) -> bool {
-    condition(node, "Ready").is_some_and(|ready| ready.status == "True")
 }
 
 /// The pod marked not ready, or `None` if it already is.
@@ -233,12 +221,11 @@ fn same_taints(left: &[Taint], right: &[Taint]) -> bool {
     names(left) == names(right)
 }
 
-pub(crate) fn start(setup: &mut ControllerSetup) {
+pub(crate) fn start(setup: &mut ControllerSetup, config: &Config, heartbeats: Arc<NodeHeartbeats>) {
     let queue = setup.queue("node_lifecycle_controller");
-    let heartbeats = setup.heartbeats.clone();
-    let has_fast_failover = setup.config.fast_failover;
+    let has_fast_failover = config.fast_failover;
     if has_fast_failover {
-        fast_failover::start(setup, queue.clone());
+        fast_failover::start(setup, heartbeats.clone(), queue.clone());
     }
     let handler_queue = queue.clone();
     let beats = heartbeats.clone();
@@ -267,8 +254,8 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         .informers
         .nodes
         .on_event(move |event| record_node_event(event, &recorder));
-    let grace = setup.config.node_monitor_grace_period;
-    let pace = setup.config.eviction_pace;
+    let grace = config.node_monitor_grace_period;
+    let pace = config.eviction_pace;
     setup.run("node_lifecycle_controller", queue, 8, move |caches| {
         let nodes = caches.nodes;
         let pods = caches.pods;
@@ -459,7 +446,7 @@ mod tests {
     use api::meta::MicroTime;
 
     use super::*;
-    use crate::pods::testing::{ago, cached, now, pod, with_ready};
+    use kube_controller_manager_shared::testing::{ago, cached, now, pod, with_ready};
 
     fn node(ready: &str) -> Node {
         let mut node = Node::default();

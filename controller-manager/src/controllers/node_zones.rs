@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use api::Object;
 use api::core::v1::Node;
 
-use super::node_lifecycle::is_ready;
+use kube_controller_manager_shared::nodes::is_ready;
 
 const ZONE_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 /// Nodes with this label do not count towards their zone's health, such as ones that come and go by design.

@@ -10,8 +10,8 @@ use client::{Cache, Client, DeleteParams};
 use controller::{Action, Error};
 use jiff::Timestamp;
 
-use crate::pods::elapsed;
-use crate::setup::{ControllerSetup, enqueue};
+use kube_controller_manager_shared::pods::elapsed;
+use kube_controller_manager_shared::setup::{ControllerSetup, enqueue};
 
 const LIFETIME: Duration = Duration::from_secs(15 * 60);
 
@@ -56,7 +56,7 @@ async fn reconcile(client: &Client, requests: &Cache<PodCertificateRequest>, key
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pods::testing::{ago, now};
+    use kube_controller_manager_shared::testing::{ago, now};
 
     #[test]
     fn request_is_kept_for_fifteen_minutes() {

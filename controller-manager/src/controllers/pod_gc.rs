@@ -13,17 +13,16 @@ use client::{Cache, Client, DeleteParams};
 use controller::{Action, Error, Queue};
 use parking_lot::Mutex;
 
-use super::node_lifecycle;
-use crate::cached_pod::CachedPod;
-use crate::clock::Now;
-use crate::disrupt::{self, Disruption};
-use crate::pods;
-use crate::setup::ControllerSetup;
+use kube_controller_manager_shared::cached_pod::CachedPod;
+use kube_controller_manager_shared::clock::Now;
+use kube_controller_manager_shared::disrupt::{self, Disruption};
+use kube_controller_manager_shared::nodes::{self, has_out_of_service_taint};
+use kube_controller_manager_shared::pods;
+use kube_controller_manager_shared::setup::ControllerSetup;
 
 const GC_INTERVAL: Duration = Duration::from_secs(20);
 /// How long a node must be missing before its pods are deleted, since it may be re-registering.
 const QUARANTINE: Duration = Duration::from_secs(40);
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PodGcReason {
@@ -84,19 +83,12 @@ pub(crate) fn plan(
 }
 
 fn is_out_of_service(node: &Node) -> bool {
-    !node_lifecycle::is_ready(node) && has_out_of_service_taint(node)
+    !nodes::is_ready(node) && has_out_of_service_taint(node)
 }
 
-/// Whether the node has the out-of-service taint.
-pub(crate) fn has_out_of_service_taint(node: &Node) -> bool {
-    let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    taints.into_iter().any(|taint| taint.key == OUT_OF_SERVICE)
-}
-
-pub(crate) fn start(setup: &mut ControllerSetup) {
+pub(crate) fn start(setup: &mut ControllerSetup, threshold: usize) {
     let client = setup.client.clone();
     let shutdown = setup.shutdown.clone();
-    let threshold = setup.config.terminated_pod_gc_threshold;
     let queue = setup.queue("pod_gc");
     // A StatefulSet's replacement waits for these deletions, so they do not wait for the next sweep.
     let sweeps = queue.clone();
@@ -238,7 +230,8 @@ mod tests {
     use api::core::v1::{NodeSpec, Taint};
 
     use super::*;
-    use crate::pods::testing::{ago, cached, deleting, on_node, pod};
+    use kube_controller_manager_shared::nodes::OUT_OF_SERVICE;
+    use kube_controller_manager_shared::testing::{ago, cached, deleting, on_node, pod};
 
     fn removed(pods: Vec<Pod>, threshold: usize) -> Vec<(String, PodGcReason)> {
         let mut broken = Node::default();

@@ -13,9 +13,9 @@ use controller::{Action, Error, Expectations};
 use predicates::claim::{self, FINALIZER, PodClaimRef};
 use serde_json::json;
 
-use crate::cached_pod::CachedPod;
-use crate::pods;
-use crate::setup::{ControllerSetup, NAMESPACE, OWNER, enqueue, enqueue_owner};
+use kube_controller_manager_shared::cached_pod::CachedPod;
+use kube_controller_manager_shared::pods;
+use kube_controller_manager_shared::setup::{ControllerSetup, NAMESPACE, OWNER, enqueue, enqueue_owner};
 
 /// Names the entry of the pod's `resourceClaims` that a claim was created for.
 const POD_CLAIM_NAME_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";
@@ -485,7 +485,7 @@ mod tests {
     use api::resource::v1::AllocationResult;
 
     use super::*;
-    use crate::pods::testing::{cached, pod};
+    use kube_controller_manager_shared::testing::{cached, pod};
 
     fn pod_with(entries: serde_json::Value, statuses: serde_json::Value) -> Pod {
         let mut pod = pod("web", "Pending");
@@ -574,7 +574,7 @@ mod tests {
         // The scheduler may be about to allocate it.
         assert_eq!(plan_claim(&claim(json!([FINALIZER]), json!({})), user, None), None);
         let mut terminating = claim(json!([FINALIZER]), json!({}));
-        terminating.metadata.deletion_timestamp = Some(crate::pods::testing::ago(1));
+        terminating.metadata.deletion_timestamp = Some(kube_controller_manager_shared::testing::ago(1));
         assert_eq!(plan_claim(&terminating, user, None), Some(ResourceClaimChange::Release));
         assert_eq!(plan_claim(&claim(json!([]), json!({})), user, None), None);
         assert_eq!(

@@ -24,8 +24,8 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::custom_resources;
-use crate::setup::{Caches, ControllerSetup, LazyCache, NAMESPACE};
+use kube_controller_manager_shared::custom_resources;
+use kube_controller_manager_shared::setup::{Caches, ControllerSetup, LazyCache, NAMESPACE};
 
 /// Upstream's `--resource-quota-sync-period`.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
@@ -67,7 +67,7 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         if late_pods.by_index(NAMESPACE, pod.namespace()).is_empty() {
             return;
         }
-        if releases_quota(event, crate::pods::is_terminated)
+        if releases_quota(event, kube_controller_manager_shared::pods::is_terminated)
             || event
                 .previous()
                 .is_some_and(|old| !has_same_usage(&old.to_pod(), &pod.to_pod()))

@@ -10,7 +10,7 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client};
 use controller::{Action, Error};
 
-use crate::setup::{ControllerSetup, enqueue};
+use kube_controller_manager_shared::setup::{ControllerSetup, enqueue};
 
 const NAME: &str = "kube-root-ca.crt";
 const KEY: &str = "ca.crt";
@@ -62,8 +62,8 @@ pub(crate) fn plan(namespace: &Namespace, published: Option<&ConfigMap>, ca: &st
 }
 
 /// Registers the controller, if a bundle is configured.
-pub(crate) fn start(setup: &mut ControllerSetup) {
-    let Some(ca) = setup.config.root_ca.clone() else { return };
+pub(crate) fn start(setup: &mut ControllerSetup, ca: Option<String>) {
+    let Some(ca) = ca else { return };
     let queue = setup.queue("root_ca_cert_publisher");
     setup.informers.namespaces.on_event(enqueue(&queue));
     let handler_queue = queue.clone();
@@ -130,7 +130,7 @@ mod tests {
             panic!("nothing written")
         };
         assert_eq!(renewed.data.unwrap()[KEY], "NEW");
-        namespace.metadata.deletion_timestamp = Some(crate::pods::testing::ago(1));
+        namespace.metadata.deletion_timestamp = Some(kube_controller_manager_shared::testing::ago(1));
         assert_eq!(plan(&namespace, None, "PEM"), None);
     }
 }

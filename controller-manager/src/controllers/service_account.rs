@@ -8,7 +8,7 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client};
 use controller::{Action, Error};
 
-use crate::setup::{ControllerSetup, enqueue};
+use kube_controller_manager_shared::setup::{ControllerSetup, enqueue};
 
 const DEFAULT: &str = "default";
 
@@ -83,7 +83,7 @@ mod tests {
         let account = plan(&namespace, None).unwrap();
         assert_eq!(account.key(), ObjectKey::new("team", "default"));
         assert_eq!(plan(&namespace, Some(&account)), None);
-        namespace.metadata.deletion_timestamp = Some(crate::pods::testing::ago(1));
+        namespace.metadata.deletion_timestamp = Some(kube_controller_manager_shared::testing::ago(1));
         assert_eq!(plan(&namespace, None), None);
     }
 }

@@ -14,11 +14,11 @@ use predicates::node::tolerates;
 
 use super::fast_failover::LOST;
 use super::fast_failover::tolerations::{self, PodTemplates};
-use crate::cached_pod::CachedPod;
-use crate::clock::{AnchoredClock, Now};
-use crate::disrupt::{self, Disruption};
-use crate::pods::{self, elapsed};
-use crate::setup::{ControllerSetup, NODE};
+use kube_controller_manager_shared::cached_pod::CachedPod;
+use kube_controller_manager_shared::clock::{AnchoredClock, Now};
+use kube_controller_manager_shared::disrupt::{self, Disruption};
+use kube_controller_manager_shared::pods::{self, elapsed};
+use kube_controller_manager_shared::setup::{ControllerSetup, NODE};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EvictionDecision {
@@ -228,7 +228,7 @@ mod tests {
     use api::core::v1::{PodCondition, Toleration};
 
     use super::*;
-    use crate::pods::testing::{ago, now, pod};
+    use kube_controller_manager_shared::testing::{ago, now, pod};
 
     fn taint(effect: &str, seconds: i64) -> Taint {
         Taint {

@@ -9,7 +9,7 @@ use client::{Cache, Client, DeleteParams};
 use controller::{Action, Error};
 use jiff::Timestamp;
 
-use crate::setup::{ControllerSetup, enqueue};
+use kube_controller_manager_shared::setup::{ControllerSetup, enqueue};
 
 const EXPIRATION: &str = "expiration";
 
@@ -20,7 +20,7 @@ pub(crate) fn plan(secret: &Secret, now: Timestamp) -> Option<Duration> {
         .ok()
         .and_then(|text| text.parse::<Timestamp>().ok());
     Some(match end {
-        Some(end) if end > now => crate::pods::elapsed(now, end),
+        Some(end) if end > now => kube_controller_manager_shared::pods::elapsed(now, end),
         _ => Duration::ZERO,
     })
 }
@@ -62,7 +62,7 @@ mod tests {
     use api::ByteString;
 
     use super::*;
-    use crate::pods::testing::now;
+    use kube_controller_manager_shared::testing::now;
 
     #[test]
     fn token_is_kept_until_it_expires() {

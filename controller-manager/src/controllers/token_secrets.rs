@@ -13,7 +13,7 @@ use api::{ByteString, Object, ObjectKey};
 use client::{Cache, Client, DeleteParams};
 use controller::{Action, Error};
 
-use crate::setup::{ControllerSetup, NAMESPACE, enqueue};
+use kube_controller_manager_shared::setup::{ControllerSetup, NAMESPACE, enqueue};
 
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
@@ -54,7 +54,7 @@ pub(crate) fn plan(secret: &Secret, account: Option<&ServiceAccount>, ca: Option
     (!complete || filled != *secret).then(|| TokenChange::Fill(Box::new(filled)))
 }
 
-pub(crate) fn start(setup: &mut ControllerSetup) {
+pub(crate) fn start(setup: &mut ControllerSetup, ca: Option<String>) {
     let queue = setup.queue("serviceaccount_tokens_secret");
     setup.informers.token_secrets.on_event(enqueue(&queue));
     let late = setup.informers.token_secrets.lazy_cache();
@@ -66,7 +66,6 @@ pub(crate) fn start(setup: &mut ControllerSetup) {
         own.for_each(|secret| handler_queue.add(secret.key()));
     });
     let client = setup.client.clone();
-    let ca = setup.config.root_ca.clone();
     setup.run("serviceaccount_tokens_secret", queue, 5, move |caches| {
         let controller = Arc::new(TokenSecretController {
             client,

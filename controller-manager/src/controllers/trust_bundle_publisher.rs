@@ -13,9 +13,9 @@ use controller::{Action, Error};
 use sha2::{Digest, Sha256};
 use x509_parser::pem::Pem;
 
-use crate::setup::ControllerSetup;
+use kube_controller_manager_shared::setup::ControllerSetup;
+use kube_controller_manager_shared::setup::SERVING_SIGNER;
 
-pub(crate) const SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
 const NAME: &str = "kube_apiserver_serving_clustertrustbundle_publisher";
 
 /// The CA certificates of a PEM file, once each. The API server rejects a bundle with anything else in it.
@@ -42,11 +42,11 @@ fn bundle(anchors: String) -> ClusterTrustBundle {
     let hash = format!("{:x}", Sha256::digest(&anchors));
     ClusterTrustBundle {
         metadata: ObjectMeta {
-            name: Some(format!("{}:{}", SIGNER.replace('/', ":"), &hash[..24])),
+            name: Some(format!("{}:{}", SERVING_SIGNER.replace('/', ":"), &hash[..24])),
             ..ObjectMeta::default()
         },
         spec: ClusterTrustBundleSpec {
-            signer_name: Some(SIGNER.to_owned()),
+            signer_name: Some(SERVING_SIGNER.to_owned()),
             trust_bundle: anchors,
         },
     }
@@ -76,14 +76,13 @@ fn plan(wanted: &ClusterTrustBundle, published: &[Arc<ClusterTrustBundle>]) -> O
 }
 
 /// Registers the controller, if a CA is configured.
-pub(crate) fn start(setup: &mut ControllerSetup) {
-    let ca = setup.config.root_ca.as_deref();
+pub(crate) fn start(setup: &mut ControllerSetup, ca: Option<&str>) {
     let Some(anchors) = ca.filter(|_| Feature::ClusterTrustBundle.enabled()).map(trust_anchors) else {
         return;
     };
     if anchors.is_empty() {
         return tracing::warn!(
-            "--root-ca-file has no CA certificate, so no ClusterTrustBundle is published for {SIGNER}"
+            "--root-ca-file has no CA certificate, so no ClusterTrustBundle is published for {SERVING_SIGNER}"
         );
     }
     let wanted = Arc::new(bundle(anchors));

@@ -10,7 +10,7 @@ use client::{Cache, Client, Patch};
 use controller::{Action, Error};
 use serde_json::json;
 
-use crate::setup::{ControllerSetup, enqueue};
+use kube_controller_manager_shared::setup::{ControllerSetup, enqueue};
 
 const ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use daemon::Shutdown;
 use kube_controller_manager::config as manager;
-use kube_controller_manager::{controllers, setup::ControllerSetup};
+use kube_controller_manager::controllers::{self, ControllerInputs};
 use kube_scheduler::config as scheduler;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -219,14 +219,10 @@ fn start_manager(link: Arc<SimulatedConnection>, names: &str) -> SimulatedProces
     let arguments = ["kube-controller-manager", &format!("--controllers={names}")].map(str::to_owned);
     let flags = <manager::Flags as clap::Parser>::parse_from(arguments.into_iter().chain(files().map(str::to_owned)));
     let config = manager::Config::load(flags).expect("a configuration");
-    let (names, shutdown) = (config.controllers.clone(), Shutdown::new());
-    let mut setup = ControllerSetup::new(
-        link.client(),
-        Arc::new(config),
-        controller::WorkqueueMetrics::new(),
-        shutdown.clone(),
-    );
-    controllers::start(&mut setup, &names);
+    let shutdown = Shutdown::new();
+    let inputs = ControllerInputs::new(config);
+    let metrics = controller::WorkqueueMetrics::new();
+    let setup = controllers::register(link.client(), &inputs, metrics, shutdown.clone());
     tokio::spawn(setup.start());
     SimulatedProcess { link, shutdown }
 }

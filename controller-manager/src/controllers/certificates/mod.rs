@@ -18,10 +18,10 @@ use jiff::{SignedDuration, Timestamp};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::node_heartbeats::NodeHeartbeats;
-use crate::clock::Now;
-use crate::pods::elapsed;
-use crate::setup::{Caches, ControllerSetup, enqueue};
 pub use issue::{CertificateTemplate, SigningCa};
+use kube_controller_manager_shared::clock::Now;
+use kube_controller_manager_shared::pods::elapsed;
+use kube_controller_manager_shared::setup::{Caches, ControllerSetup, enqueue};
 use names::ReservedAddresses;
 use rules::ParsedCsr;
 
@@ -311,8 +311,8 @@ fn issue(
 }
 
 /// Registers the signing controller, if a CA is configured.
-pub(crate) fn start_signing(setup: &mut ControllerSetup) {
-    let Some(signing) = setup.config.signing.clone() else {
+pub(crate) fn start_signing(setup: &mut ControllerSetup, signing: Option<Arc<SigningConfig>>) {
+    let Some(signing) = signing else {
         return;
     };
     let queue = setup.queue("certificate_signing");
@@ -411,7 +411,7 @@ mod tests {
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 
     use super::*;
-    use crate::pods::testing::now;
+    use kube_controller_manager_shared::testing::now;
 
     fn test_ca() -> (SigningConfig, String) {
         let mut params = CertificateParams::new(Vec::<String>::new()).unwrap();

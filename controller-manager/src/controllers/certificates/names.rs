@@ -8,8 +8,8 @@ use api::{Object, ObjectKey};
 use ipnet::IpNet;
 
 use super::rules::ParsedCsr;
-use crate::controllers::service_lb::LoadBalancerSettings;
-use crate::setup::Caches;
+use kube_controller_manager_network::service_lb::LoadBalancerSettings;
+use kube_controller_manager_shared::setup::Caches;
 
 /// Addresses that are in use or reserved, with their owners.
 #[derive(Debug, Default)]

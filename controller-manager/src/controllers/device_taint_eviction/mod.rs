@@ -18,18 +18,12 @@ use predicates::claim;
 use predicates::device::{allocated, rule_selects};
 
 use self::plan::{EVICTION_IN_PROGRESS, Eviction, NO_EFFECT, NO_EXECUTE, RuleImpact, TaintSource};
-use crate::cached_pod::CachedPod;
-use crate::clock::{AnchoredClock, Now};
-use crate::disrupt::{self, Disruption};
-use crate::setup::{Caches, ControllerSetup, LazyCache, is_new_spec};
-use crate::{conditions, pods};
-
-/// The index of ResourceSlices and allocated ResourceClaims by [`pool_name`].
-pub(crate) const POOL_INDEX: &str = "pool";
-
-pub(crate) fn pool_name(driver: &str, pool: &str) -> String {
-    format!("{driver}/{pool}")
-}
+use kube_controller_manager_shared::cached_pod::CachedPod;
+use kube_controller_manager_shared::clock::{AnchoredClock, Now};
+use kube_controller_manager_shared::disrupt::{self, Disruption};
+use kube_controller_manager_shared::indexes::{POOL_INDEX, pool_name};
+use kube_controller_manager_shared::setup::{Caches, ControllerSetup, LazyCache, is_new_spec};
+use kube_controller_manager_shared::{conditions, pods};
 
 /// The pods that a claim is reserved for, each with its UID.
 fn consumers(claim: &ResourceClaim) -> impl Iterator<Item = (ObjectKey, &str)> {

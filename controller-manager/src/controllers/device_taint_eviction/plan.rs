@@ -9,7 +9,7 @@ use api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, DeviceTaintR
 use jiff::{SignedDuration, Timestamp};
 use predicates::device::{rule_selects, tolerates};
 
-use crate::conditions;
+use kube_controller_manager_shared::conditions;
 
 pub(super) const NO_EXECUTE: &str = "NoExecute";
 pub(super) const NO_EFFECT: &str = "None";
@@ -144,8 +144,8 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     use super::*;
-    use crate::pods::elapsed;
-    use crate::pods::testing::{ago, now};
+    use kube_controller_manager_shared::pods::elapsed;
+    use kube_controller_manager_shared::testing::{ago, now};
 
     fn taint(effect: &str) -> Value {
         json!({"key": "broken", "effect": effect, "timeAdded": ago(100)})

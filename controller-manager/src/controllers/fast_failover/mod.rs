@@ -20,8 +20,8 @@ use daemon::Shutdown;
 use futures_util::future::join_all;
 
 use super::node_heartbeats::{NodeHeartbeats, Reachability, renew_time};
-use crate::clock::Now;
-use crate::setup::ControllerSetup;
+use kube_controller_manager_shared::clock::Now;
+use kube_controller_manager_shared::setup::ControllerSetup;
 use witnesses::{ProbeReply, ProbeRequest};
 
 /// The taint and label of a node that both the API and its peers have lost.
@@ -57,7 +57,7 @@ impl StandbyHeartbeats {
 }
 
 /// `lifecycle` is woken when the result for a node changes.
-pub(super) fn start(setup: &mut ControllerSetup, lifecycle: Queue<ObjectKey>) {
+pub(super) fn start(setup: &mut ControllerSetup, heartbeats: Arc<NodeHeartbeats>, lifecycle: Queue<ObjectKey>) {
     let queue = setup.queue("fast_failover");
     let added = queue.clone();
     setup.informers.nodes.on_event(move |event| {
@@ -68,7 +68,6 @@ pub(super) fn start(setup: &mut ControllerSetup, lifecycle: Queue<ObjectKey>) {
     });
     let client = setup.client.clone();
     let events = setup.events("node-controller");
-    let heartbeats = setup.heartbeats.clone();
     setup.run("fast_failover", queue, WORKERS, move |caches| {
         let prober = Arc::new(PeerProber {
             client,

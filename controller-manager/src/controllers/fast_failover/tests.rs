@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 use super::tolerations::{PodAuthor, default_position};
 use super::*;
 use crate::controllers::node_lifecycle::{NOT_READY, UNREACHABLE};
-use crate::pods::testing::now;
+use kube_controller_manager_shared::testing::now;
 
 fn node(number: usize) -> Arc<Node> {
     let mut node = Node::default();

@@ -7,7 +7,7 @@ use api::{Object, ObjectKey};
 use client::Cache;
 
 use crate::controllers::node_lifecycle::{NOT_READY, UNREACHABLE};
-use crate::setup::Caches;
+use kube_controller_manager_shared::setup::Caches;
 
 /// An administrator who gave the API server another default has chosen it, so that one is honored.
 const DEFAULT_SECONDS: i64 = 300;

@@ -9,7 +9,7 @@ use api::core::v1::Node;
 use serde::Deserialize;
 
 use crate::controllers::node_heartbeats::{Liveness, Reachability};
-use crate::controllers::node_lifecycle::is_ready;
+use kube_controller_manager_shared::nodes::is_ready;
 
 const MAX_WITNESSES: usize = 4;
 /// One node, which may be faulty or compromised, cannot declare another lost.

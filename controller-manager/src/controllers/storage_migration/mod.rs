@@ -20,9 +20,9 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::custom_resources;
-use crate::pods::elapsed;
-use crate::setup::ControllerSetup;
+use kube_controller_manager_shared::custom_resources;
+use kube_controller_manager_shared::pods::elapsed;
+use kube_controller_manager_shared::setup::ControllerSetup;
 
 /// Objects per reconcile, so that a large resource delays neither other migrations nor shutdown.
 const BATCH_SIZE: usize = 100;

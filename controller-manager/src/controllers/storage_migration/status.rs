@@ -8,7 +8,7 @@ use api::meta::{Condition, Time};
 use api::storagemigration::v1::StorageVersionMigration;
 use jiff::Timestamp;
 
-use crate::conditions;
+use kube_controller_manager_shared::conditions;
 
 const RUNNING: &str = "Running";
 const SUCCEEDED: &str = "Succeeded";
@@ -181,7 +181,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pods::testing::{ago, now};
+    use kube_controller_manager_shared::testing::{ago, now};
 
     #[test]
     fn migrations_of_a_resource_run_one_at_a_time_oldest_first() {

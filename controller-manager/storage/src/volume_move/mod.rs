@@ -1,0 +1,134 @@
+//! Directs the moves of local volumes that `keelson volume move` requests. See [`local_volumes::moves`].
+
+mod eviction;
+mod objects;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::core::v1::{PersistentVolume, Pod};
+use api::{Object as _, ObjectKey};
+use client::{Client, DeleteParams};
+use controller::{Action, Error};
+use local_volumes::JsonAnnotation as _;
+use local_volumes::moves::{MoveOrder, MoveRequest};
+use parking_lot::Mutex;
+
+use self::plan::{MoveChange, ObservedMove};
+use kube_controller_manager_shared::cached_pod::CachedPod;
+use kube_controller_manager_shared::setup::{Caches, ControllerSetup, NODE};
+
+/// Moves are rare, so their pods, nodes and disruption budgets are polled instead of watched.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+pub fn start(setup: &mut ControllerSetup) {
+    // The name of a key is the ID of a move.
+    let queue = setup.queue::<ObjectKey>("volume_moves");
+    let waking = queue.clone();
+    setup.informers.persistent_volumes.on_event(move |event| {
+        let versions = event.previous().into_iter().chain([event.object()]);
+        for id in versions.filter_map(|volume| move_id(volume)) {
+            waking.add_urgent(ObjectKey::new("", id));
+        }
+    });
+    let client = setup.client.clone();
+    setup.run("volume_moves", queue, 2, move |caches| {
+        let controller = Arc::new(MoveController {
+            client,
+            caches,
+            nonce: format!("{:016x}", rand::random::<u64>()),
+            refusals: Mutex::default(),
+        });
+        move |key: ObjectKey| {
+            let controller = controller.clone();
+            async move { controller.reconcile(&key.name).await }
+        }
+    });
+}
+
+fn move_id(volume: &PersistentVolume) -> Option<String> {
+    let of_request = MoveRequest::from_annotations(volume.annotations()).map(|request| request.id);
+    of_request.or_else(|| Some(MoveOrder::from_annotations(volume.annotations())?.id))
+}
+
+struct MoveController {
+    client: Client,
+    caches: Caches,
+    nonce: String,
+    /// Why the last eviction of each move was refused.
+    refusals: Mutex<HashMap<String, String>>,
+}
+
+impl MoveController {
+    async fn reconcile(&self, id: &str) -> Result<Action, Error> {
+        let refusal = self.refusals.lock().get(id).cloned();
+        let volumes = self.caches.persistent_volumes.list();
+        let mut requests = volumes
+            .iter()
+            .filter_map(|volume| MoveRequest::from_annotations(volume.annotations()));
+        let pods = match requests.find(|request| request.id == id) {
+            Some(request) => self.caches.pods.by_index(NODE, &request.source),
+            None => {
+                self.refusals.lock().remove(id);
+                Vec::new()
+            }
+        };
+        let changes = plan::plan(&ObservedMove {
+            id,
+            nonce: &self.nonce,
+            volumes: &volumes,
+            nodes: &self.caches.nodes.list(),
+            classes: &self.caches.storage_classes.list(),
+            pods: &pods,
+            refusal: refusal.as_deref(),
+        });
+        for change in changes {
+            let applied = self.apply(id, change).await;
+            applied.map_err(Error::client(format!("advance the volume move {id}")))?;
+        }
+        if volumes.iter().any(|volume| move_id(volume).as_deref() == Some(id)) {
+            return Ok(Action::RequeueAfter(POLL_INTERVAL));
+        }
+        Ok(Action::Done)
+    }
+
+    async fn apply(&self, id: &str, change: MoveChange) -> client::Result<()> {
+        let volumes = self.client.api::<PersistentVolume>();
+        match change {
+            MoveChange::Create(helper) => match volumes.create(&helper).await {
+                Err(error) if error.is_already_exists() => Ok(()),
+                created => created.map(drop),
+            },
+            MoveChange::Update(volume) => volumes.update(&volume).await.map(drop),
+            MoveChange::DeleteHelper(helper) => {
+                let params = DeleteParams::default().uid(helper.uid());
+                volumes.delete("", helper.name(), &params).await
+            }
+            MoveChange::Evict(pod) => self.evict(id, &pod).await,
+            MoveChange::DeletePod(pod) => {
+                let params = DeleteParams::unchanged(&*pod);
+                self.client
+                    .api::<Pod>()
+                    .delete(pod.namespace(), pod.name(), &params)
+                    .await
+            }
+        }
+    }
+
+    /// A refusal is the move's status, and no failure of the controller.
+    async fn evict(&self, id: &str, pod: &CachedPod) -> client::Result<()> {
+        match eviction::evict(&self.client, pod).await {
+            Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
+            Err(client::Error::Api(error)) => {
+                let refusal = format!("pod {} cannot be evicted yet: {error}", pod.key());
+                self.refusals.lock().insert(id.to_owned(), refusal);
+                Ok(())
+            }
+            evicted => evicted,
+        }
+    }
+}
