@@ -34,9 +34,12 @@ type Phase = (&'static str, fn(&Cluster));
 
 #[test]
 fn single_node_cluster_serves_kubectl() {
-    let phases: [Phase; 25] = [
+    let first: &[Phase] = &[
         ("discovery and versions", inspect::discovery),
+        // Cordons the node.
         ("a node as people see it", inspect::node),
+    ];
+    let objects: &[Phase] = &[
         ("output formats and selectors", inspect::formats),
         (
             "create, apply, replace, patch, label, annotate, delete",
@@ -44,27 +47,45 @@ fn single_node_cluster_serves_kubectl() {
         ),
         ("errors as upstream words them", objects::errors),
         ("watch", objects::watch),
+        ("who may", access::access),
         ("rollouts", workloads::rollouts),
         ("StatefulSets, DaemonSets, Jobs", workloads::sets),
-        ("indexed Jobs, their policies, CronJobs", workloads::jobs),
+        ("what is used, and an autoscaler that follows it", usage::usage),
+    ];
+    let pods: &[Phase] = &[
         ("pods: environment, volumes, probes, init containers", workloads::pods),
+        ("indexed Jobs, their policies, CronJobs", workloads::jobs),
+        ("logs, exec, cp, port-forward", streams::streams),
+        ("logs of the run before", streams::previous),
+    ];
+    // Each of these expects to own all PersistentVolumes.
+    let storage: &[Phase] = &[
         ("raw devices, and volumes that are used again", storage::devices),
         ("snapshots and clones", snapshots::copies),
-        ("services and names", workloads::services),
         ("keelson check", check::passes),
+        ("services and names", workloads::services),
+    ];
+    // These share the gateway's ConfigMaps.
+    let gateways: &[Phase] = &[
         ("an Ingress and its page", gateway::ingress),
         ("a Gateway and its page", gateway::gateway),
         ("certificates from an authority", acme::certificates),
-        ("logs, exec, cp, port-forward", streams::streams),
-        ("logs of the run before", streams::previous),
-        ("who may", access::access),
-        ("what is used, and an autoscaler that follows it", usage::usage),
+    ];
+    let disruptive: &[Phase] = &[
         ("nothing to complain of", inspect::logs),
         ("restarts disturb nothing", restarts::daemons),
         ("interrupted streams do not look complete", restarts::streams),
         ("a node is drained, within disruption budgets", workloads::drain),
     ];
-    run(&Cluster::start(1, 1), &phases);
+    let cluster = &Cluster::start(1, 1);
+    let mut failed = failed_phases(cluster, first);
+    // Most of a phase is waiting for the cluster.
+    std::thread::scope(|scope| {
+        let threads = [objects, pods, storage, gateways].map(|phases| scope.spawn(|| failed_phases(cluster, phases)));
+        failed.extend(threads.into_iter().flat_map(|thread| thread.join().expect("panics are caught")));
+    });
+    failed.extend(failed_phases(cluster, disruptive));
+    assert!(failed.is_empty(), "failed: {failed:?}");
 }
 
 /// Debian's kubectl 1.20 validates with OpenAPI v2 and streams over SPDY.
@@ -102,17 +123,21 @@ fn three_node_cluster_survives_failures() {
     run(&Cluster::start(3, 3), &phases);
 }
 
-/// Runs all phases on one cluster, continuing after a failed one.
 fn run(cluster: &Cluster, phases: &[Phase]) {
-    let failed: Vec<&str> = phases
-        .iter()
-        .filter(|(title, phase)| {
-            eprintln!("phase: {title}");
-            std::panic::catch_unwind(|| phase(cluster)).is_err()
-        })
-        .map(|(title, _)| *title)
-        .collect();
+    let failed = failed_phases(cluster, phases);
     assert!(failed.is_empty(), "failed: {failed:?}");
+}
+
+/// Runs the phases in order, continuing after a failed one.
+fn failed_phases(cluster: &Cluster, phases: &[Phase]) -> Vec<&'static str> {
+    let failed = phases.iter().filter(|(title, phase)| {
+        eprintln!("phase: {title}");
+        let started = std::time::Instant::now();
+        let has_failed = std::panic::catch_unwind(|| phase(cluster)).is_err();
+        eprintln!("{} s: {title}", started.elapsed().as_secs());
+        has_failed
+    });
+    failed.map(|(title, _)| *title).collect()
 }
 
 /// A namespace for a phase, with its default service account.
