@@ -174,24 +174,17 @@ impl RestClient {
         self.runtime.block_on(async { timeout(limit, self.send(call)).await })?
     }
 
-    /// Sends a request to two servers at once. The second is upstream's, whose handlers may panic; that is reported as
-    /// 504.
-    pub fn together([(one, first), (two, second)]: [(&Self, &RestRequest); 2]) -> [RestResponse; 2] {
-        let theirs = async {
-            match two.send(second).await {
-                Err(error) if format!("{error:#}").contains("stream error received") => Ok(RestResponse {
-                    status: 504,
-                    headers: HeaderMap::new(),
-                    body: Default::default(),
-                }),
-                response => response,
-            }
-        };
-        let answers = async { tokio::try_join!(one.send(first), theirs) };
-        let answers = one.runtime.block_on(answers);
-        answers
-            .unwrap_or_else(|error| panic!("{} {}: {error:#}", first.method, first.path))
-            .into()
+    /// Like [`Self::call`], for upstream's server, whose handlers may panic; that is reported as 504.
+    pub fn call_upstream(&self, call: &RestRequest) -> RestResponse {
+        match self.runtime.block_on(self.send(call)) {
+            Ok(response) => response,
+            Err(error) if format!("{error:#}").contains("stream error received") => RestResponse {
+                status: 504,
+                headers: HeaderMap::new(),
+                body: Bytes::new(),
+            },
+            Err(error) => panic!("{} {}: {error:#}", call.method, call.path),
+        }
     }
 
     /// Passes each watch event to `is_last` until it returns true. Fails if the watch ends first.

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `KEELSON_SEED` | the first seed |
 //! | `KEELSON_CASES` | the number of generated API cases, node rounds or controller scenarios |
+//! | `KEELSON_UPSTREAM` | the API tests run upstream's server and check their recordings, instead of replaying them |
+//! | `KEELSON_REGENERATE` | the API tests run upstream's server and rewrite their recordings |
 //! | `KEELSON_SCENARIOS` | comma-separated substrings; only controller scenarios with one of them in their name run |
 //! | `KEELSON_LOGS` | a directory that receives the daemons' logs of the controller tests |
 

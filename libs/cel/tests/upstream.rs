@@ -1,5 +1,5 @@
 //! Every function overload that Kubernetes declares, compared with upstream's library: the result, the cost estimate and
-//! the runtime cost.
+//! the runtime cost. Upstream's side is a [`Recording`].
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -9,6 +9,7 @@ use cel::{
     AccessDecision, DecisionCache, Env, Error, Fuel, ListKind, ObjectType, PER_CALL_LIMIT, Program, Type, Value,
 };
 use serde_json::{Value as Json, json};
+use testing::Recording;
 
 /// Macros, which have no declaration, and edge cases.
 const FURTHER_EXPRESSIONS: &str = include_str!("upstream/expressions.txt");
@@ -55,17 +56,17 @@ fn describe(value: &Json) -> (Json, Type) {
     }
 }
 
-fn upstream_outcomes(schema: &Json, object: &Json) -> std::io::Result<Vec<Json>> {
+/// One line of JSON for each expression.
+fn ask_upstream(input: &str) -> std::io::Result<String> {
     let mut program = Command::new(testing::tool("cel-calls").join("bin/celcalls"))
         .args(FURTHER_EXPRESSIONS.lines())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    write!(program.stdin.take().expect("a pipe"), "{schema}{object}")?;
+    write!(program.stdin.take().expect("a pipe"), "{input}")?;
     let output = program.wait_with_output()?;
     assert!(output.status.success());
-    let outcomes = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
-    Ok(outcomes.collect::<Result<_, _>>()?)
+    String::from_utf8(output.stdout).map_err(std::io::Error::other)
 }
 
 /// The result, if JSON can hold it, and the cost. Every authorization check is allowed.
@@ -136,7 +137,12 @@ fn every_function_matches_upstream() {
     let env = Env::new()
         .with("self", self_type.clone())
         .with("authorizer", Type::Opaque("kubernetes.authorization.Authorizer"));
-    let outcomes = upstream_outcomes(&schema, &object).unwrap();
+    let mut recording = Recording::open("cel-calls");
+    let input = format!("{schema}{object}");
+    let answer = recording.answer(&format!("celcalls {input} {FURTHER_EXPRESSIONS}"), || {
+        ask_upstream(&input).unwrap()
+    });
+    let outcomes: Vec<Json> = answer.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let with_values = outcomes.iter().filter(|outcome| outcome.get("value").is_some()).count();
     eprintln!("{} expressions, {with_values} with a result in JSON", outcomes.len());
     assert!(with_values > 400);
@@ -148,4 +154,5 @@ fn every_function_matches_upstream() {
         }
     }
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+    recording.finish();
 }

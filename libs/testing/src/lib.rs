@@ -1,9 +1,11 @@
 //! Test helpers shared by several crates. Not linked into any binary.
 
 mod port;
+mod recording;
 mod requirements;
 mod seeds;
 
 pub use port::ReservedPort;
+pub use recording::Recording;
 pub use requirements::{require_programs, require_root, tool};
 pub use seeds::{env_number, seeds};

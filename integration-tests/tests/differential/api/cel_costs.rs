@@ -1,7 +1,8 @@
 //! Cost estimates of CEL's library functions. The factor in a rejection reveals the estimate.
 
-use integration_tests::upstream::RestRequest;
+use integration_tests::upstream::{RestClient, RestRequest};
 use serde_json::json;
+use testing::Recording;
 
 use super::servers::Servers;
 
@@ -42,7 +43,7 @@ const RULES: &[&str] = &[
 
 #[test]
 fn cost_estimates_match_upstream() {
-    let servers = Servers::start();
+    let servers = Servers::start(Recording::open("api-cel-costs"));
     let mut mismatches = Vec::new();
     for rule in RULES {
         let items = json!({"type": "string", "x-kubernetes-validations": [{"rule": rule}]});
@@ -53,13 +54,12 @@ fn cost_estimates_match_upstream() {
             "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}});
         let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions?dryRun=All";
         let request = RestRequest::new("POST", path).json(&crd);
-        let [ours, upstream] = servers
-            .rest
-            .each_ref()
-            .map(|rest| rest.call(&request).json()["details"]["causes"][0]["message"].clone());
+        let refusal = |rest: &RestClient| rest.call(&request).json()["details"]["causes"][0]["message"].clone();
+        let ours = refusal(&servers.running()[0]);
+        let upstream = servers.ask_upstream(&format!("the refusal of {crd}"), refusal);
         if ours != upstream {
             mismatches.push(format!("{rule}: {ours}, upstream: {upstream}"));
         }
     }
-    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+    servers.finish(&mismatches);
 }

@@ -62,6 +62,20 @@ impl Normalized {
         }
     }
 
+    /// The form that is recorded.
+    pub fn to_json(&self) -> Value {
+        json!([self.code, self.content, Vec::from_iter(&self.causes)])
+    }
+
+    pub fn from_json(recorded: Value) -> Self {
+        let (code, content, causes): (_, _, Vec<_>) = serde_json::from_value(recorded).expect("a recorded response");
+        Self {
+            code,
+            content,
+            causes: BTreeMap::from_iter(causes),
+        }
+    }
+
     fn summary(&self) -> Value {
         json!([self.content["body"]["message"], Vec::from_iter(&self.causes)])
     }

@@ -1,8 +1,12 @@
 //! Our API server and upstream's get the same requests and must send the same responses.
+//!
+//! For the default seeds, upstream's side is a [`Recording`] of its normalized responses. Regenerate the recordings after
+//! a change to the requests or to the normalization.
 
 mod accepted;
 mod cel_costs;
 mod compare;
+mod environment;
 mod history;
 mod objects;
 mod open;
@@ -13,7 +17,7 @@ mod servers;
 
 use std::collections::BTreeMap;
 
-use testing::env_number;
+use testing::{Recording, env_number};
 
 use crate::diff::describe;
 use objects::Case;
@@ -27,14 +31,15 @@ const SHRINK_ATTEMPTS: usize = 30;
 
 #[test]
 fn generated_objects_match_upstream() {
-    let servers = Servers::start();
-    let schemas = Schemas::read(&servers.rest[1]);
+    let servers = Servers::start(Recording::open_for_default_seeds("api-objects"));
+    let schemas = Schemas::read(&servers);
     let kinds = objects::kinds(&schemas);
     let (first, cases) = (env_number("KEELSON_SEED", 1), env_number("KEELSON_CASES", CASES));
     let mut failures: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for seed in first..first + cases {
         let case = Case::generate(&schemas, &kinds, seed);
         let name = format!("j{seed}");
+        servers.begin(&format!("seed {seed}"));
         let Some(mismatch) = case.run(&servers, &name) else {
             continue;
         };
@@ -44,9 +49,11 @@ fn generated_objects_match_upstream() {
         seeds.push(seed);
         // One bug fails many cases, so only the first with each symptom is shown.
         if seeds.len() == 1 {
-            let (case, mismatch) = case.shrink(&servers, mismatch, &name, SHRINK_ATTEMPTS);
+            // A recording has no answers for the variants.
+            let attempts = if servers.is_replayed() { 0 } else { SHRINK_ATTEMPTS };
+            let (case, mismatch) = case.shrink(&servers, mismatch, &name, attempts);
             eprintln!(
-                "{} {}\n  {}\n  {}\n{}  to repeat: KEELSON_SEED={seed} KEELSON_CASES=1\n",
+                "{} {}\n  {}\n  {}\n{}  to repeat: make test-full PART=seeds-api SEED={seed} CASES=1\n",
                 mismatch.call.method,
                 mismatch.call.path,
                 String::from_utf8_lossy(&mismatch.call.body),
@@ -55,28 +62,25 @@ fn generated_objects_match_upstream() {
             );
         }
     }
-    servers.report();
     let failures = Vec::from_iter(
         failures
             .iter()
             .map(|(symptom, seeds)| format!("{symptom}, seeds {seeds:?}")),
     );
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    servers.finish(&failures);
 }
 
 #[test]
 fn listed_requests_match_upstream() {
-    let servers = Servers::start();
+    let servers = Servers::start(Recording::open("api-requests"));
     let failures = requests::run(&servers);
-    servers.report();
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    servers.finish(&failures);
 }
 
 #[test]
 fn authorization_decisions_match_upstream() {
-    let servers = Servers::start();
+    let servers = Servers::start(Recording::open_for_default_seeds("api-authorization"));
     let rounds = env_number("KEELSON_CASES", CASES) / 20;
     let failures = rbac::run(&servers, env_number("KEELSON_SEED", 1), rounds.max(1));
-    servers.report();
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    servers.finish(&failures);
 }

@@ -1,7 +1,7 @@
 //! Objects of every kind, and updates to them, generated from a seed.
 
 use integration_tests::eventually;
-use integration_tests::upstream::RestRequest;
+use integration_tests::upstream::{RestRequest, RestResponse};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
@@ -124,14 +124,24 @@ fn is_unnamed_service(object: &Value) -> bool {
     metadata.is_some_and(|metadata| !metadata["name"].as_str().is_some_and(is_usable))
 }
 
-/// Sends each server its request. The wording of refusals is compared for the listed requests only.
-fn check_each(servers: &Servers, calls: [RestRequest; 2]) -> Result<Responses, Box<Mismatch>> {
-    let (responses, differences) = servers.check(calls.each_ref(), Refusals::Causes);
-    let [call, _] = calls;
-    match differences.is_empty() {
-        true => Ok(responses),
-        false => Err(Box::new(Mismatch { call, differences })),
+/// The responses to a request, unless they differ.
+fn matched(
+    call: RestRequest,
+    (responses, differences): (Responses, Vec<Difference>),
+) -> Result<Responses, Box<Mismatch>> {
+    if differences.is_empty() {
+        Ok(responses)
+    } else {
+        Err(Box::new(Mismatch { call, differences }))
     }
+}
+
+fn describe(edits: &[Edit]) -> String {
+    let each = edits.iter().map(|edit| match &edit.value {
+        Some(value) => format!("{}={value}", edit.path.join(".")),
+        None => format!("without {}", edit.path.join(".")),
+    });
+    each.collect::<Vec<_>>().join(" ")
 }
 
 /// The kinds that have a sample.
@@ -225,7 +235,8 @@ impl Case {
             let dry = if dry { "&dryRun=All" } else { "" };
             format!("fieldManager=diff&fieldValidation={}{dry}", self.validation)
         };
-        let check = |call: RestRequest| check_each(servers, [call.clone(), call]);
+        // The wording of refusals is compared for the listed requests only.
+        let check = |call: RestRequest| matched(call.clone(), servers.check(&call, Refusals::Causes));
         let steps = || {
             let mut created =
                 check(RestRequest::new("POST", &format!("{collection}?{}", query(is_dry_run))).json(&wanted))?;
@@ -240,11 +251,12 @@ impl Case {
             if let Some(condition) = self.final_condition() {
                 eventually(&format!("{object} has the condition {condition}"), || {
                     let existing = servers.send(&get);
-                    let has_condition = |body: &Value| {
+                    let has_condition = |reply: &RestResponse| {
+                        let body = reply.json();
                         let mut conditions = body["status"]["conditions"].as_array().into_iter().flatten();
                         conditions.any(|found| found["type"] == condition && found["reason"] != "Installing")
                     };
-                    !existing.both_succeeded() || existing.bodies.iter().all(has_condition)
+                    existing.iter().any(|reply| reply.status >= 300) || existing.iter().all(has_condition)
                 });
             }
             let existing = check(get.clone())?;
@@ -263,8 +275,10 @@ impl Case {
                 return Ok(());
             }
             let path = format!("{object}{}?{}", self.subresource, query(is_dry_run));
-            let updates = existing.bodies.each_ref().map(|body| self.update_request(&path, body));
-            if !check_each(servers, updates)?.have_diverged() {
+            let question = format!("{:?} {path} {}", self.method, describe(&self.changed));
+            let update = |body: &Value| self.update_request(&path, body);
+            let (call, outcome) = servers.check_derived(&question, &existing, update, Refusals::Causes);
+            if !matched(call, outcome)?.have_diverged() {
                 check(get.header("accept", "application/json;as=Table;v=v1;g=meta.k8s.io"))?;
             }
             Ok(())
@@ -334,8 +348,8 @@ impl Case {
     fn delete(&self, servers: &Servers, path: &str) {
         let gone = servers.send(&RestRequest::new("DELETE", path).json(&json!({"gracePeriodSeconds": 0})));
         if gone
-            .bodies
             .iter()
+            .map(RestResponse::json)
             .any(|body| body["metadata"]["finalizers"].is_array() || body["spec"]["finalizers"].is_array())
         {
             let patch = json!({"metadata": {"finalizers": null}}).to_string();
@@ -344,7 +358,8 @@ impl Case {
         if self.final_condition().is_some() {
             // Its name is fixed, and a later case creates it again.
             eventually("the object is deleted", || {
-                servers.send(&RestRequest::new("DELETE", path)).codes() == [404; 2]
+                let replies = servers.send(&RestRequest::new("DELETE", path));
+                replies.iter().all(|reply| reply.status == 404)
             });
         }
     }
@@ -377,12 +392,6 @@ impl Case {
 
     /// Describes the edits.
     pub fn edits(&self) -> String {
-        let describe = |edits: &[Edit]| {
-            let each = edits
-                .iter()
-                .map(|edit| format!("{}={}", edit.path.join("."), json!(edit.value)));
-            each.collect::<Vec<_>>().join(" ")
-        };
         format!(
             "created with [{}], updated by {:?}{} [{}]",
             describe(&self.created),

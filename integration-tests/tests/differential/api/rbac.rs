@@ -111,7 +111,7 @@ pub fn run(servers: &Servers, first: u64, rounds: u64) -> Vec<String> {
     for seed in first..first + rounds {
         let rng = &mut StdRng::seed_from_u64(seed);
         let mut send = |call: RestRequest| {
-            let (_, differences) = servers.check([&call, &call], Refusals::Messages);
+            let (_, differences) = servers.check(&call, Refusals::Messages);
             if !differences.is_empty() && found.len() < 30 {
                 let body = String::from_utf8_lossy(&call.body);
                 found.push(format!(
@@ -216,10 +216,10 @@ fn wait_for_rbac(servers: &Servers, rng: &mut StdRng, seed: u64) {
         servers.send(&RestRequest::new("POST", &format!("{RBAC}/{path}")).json(&object));
     }
     integration_tests::poll("both authorizers have seen the roles", || {
-        let responses = servers
+        let replies = servers
             .send(&RestRequest::new("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews").json(&access_review));
-        let allowed = responses.bodies.iter().all(|body| body["status"]["allowed"] == true);
-        allowed.then_some(()).ok_or_else(|| format!("{:?}", responses.bodies))
+        let allowed = replies.iter().all(|reply| reply.json()["status"]["allowed"] == true);
+        allowed.then_some(()).ok_or_else(|| format!("{replies:?}"))
     });
     for path in ["clusterrolebindings", "clusterroles"] {
         servers.send(&RestRequest::new("DELETE", &format!("{RBAC}/{path}/{marker}")));

@@ -46,23 +46,24 @@ fn parse(line: &str) -> RestRequest {
 
 /// Sends all requests and describes each mismatch.
 pub fn run(servers: &Servers) -> Vec<String> {
-    let begin = servers
-        .rest
-        .each_ref()
-        .map(|rest| WATCHED.iter().map(|path| version(rest, path)).collect::<Vec<_>>());
+    let versions = |rest| Vec::from_iter(WATCHED.iter().map(|path| version(rest, path)));
+    let begin = Vec::from_iter(servers.running().iter().map(versions));
     let mut found = Vec::new();
     for line in REQUESTS
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
         let call = parse(line);
-        let (_, differences) = servers.check([&call, &call], Refusals::Messages);
+        let (_, differences) = servers.check(&call, Refusals::Messages);
         if !differences.is_empty() {
             found.push(format!("{line}\n{}", describe(&differences)));
         }
     }
     for (index, path) in WATCHED.iter().enumerate() {
-        let [ours, theirs] = [0, 1].map(|server| events(&servers.rest[server], path, &begin[server][index]));
+        let ours = events(&servers.running()[0], path, &begin[0][index]);
+        let theirs = servers.ask_upstream(&format!("the events of {path}"), |rest| {
+            events(rest, path, &begin[1][index])
+        });
         let differences = differences(&Path::parse("events"), &ours, &theirs);
         let differences = servers.filter(&RestRequest::new("GET", path), [200; 2], differences);
         if !differences.is_empty() {

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use integration_tests::upstream::{RestClient, RestRequest};
+use integration_tests::upstream::RestRequest;
 use rand::Rng;
 use rand::rngs::StdRng;
 use serde_json::{Map, Value, json};
+
+use super::servers::Servers;
 
 /// A resource that is served.
 #[derive(Debug, Clone)]
@@ -44,9 +46,21 @@ pub struct Schemas {
 }
 
 impl Schemas {
-    /// Reads them from a server.
-    pub fn read(server: &RestClient) -> Self {
-        let get = |path: &str| server.call(&RestRequest::new("GET", path)).json();
+    /// Reads them from upstream's server.
+    pub fn read(servers: &Servers) -> Self {
+        let get = |path: &str| {
+            servers.ask_upstream(&format!("GET {path}"), |upstream| {
+                let mut document = upstream.call(&RestRequest::new("GET", path)).json();
+                // Most of an OpenAPI document is operations and prose, which the generator does not read.
+                let paths = document.get_mut("paths").and_then(Value::as_object_mut);
+                paths
+                    .into_iter()
+                    .flat_map(Map::values_mut)
+                    .for_each(|path| *path = Value::Null);
+                remove_descriptions(&mut document);
+                document
+            })
+        };
         let index = get("/openapi/v3");
         let paths = index["paths"].as_object().expect("paths").keys();
         let versions: Vec<&String> = paths
@@ -275,6 +289,18 @@ impl Schemas {
             object.insert("unknownField".into(), 1.into());
         }
         object.into()
+    }
+}
+
+fn remove_descriptions(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            // The schema of a field with this name is an object.
+            fields.retain(|name, value| name != "description" || !value.is_string());
+            fields.values_mut().for_each(remove_descriptions);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_descriptions),
+        _ => {}
     }
 }
 
