@@ -1,5 +1,7 @@
 """The checks of `make verify`. Files in .ci/unlinted are older than their language's linter and are left out."""
 
+import hashlib
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -10,6 +12,10 @@ from .paths import ROOT, TARGET_DIR
 SHELL_SCRIPT = re.compile(rb"#! ?/(usr/)?bin/(env )?(ba)?sh\b")
 # gofmt lists unformatted files but exits with 0.
 GOFMT_CHECK = 'unformatted=$(gofmt -l "$@") && echo "$unformatted" && [ -z "$unformatted" ]'
+# The flags of the tools' builds, so that Kubernetes is not compiled a second time.
+GO_VET = ("vet", "-trimpath", f"-gcflags={tools.GO_COMPILER_FLAGS}", "./...")
+# The digest of each Go module when it last passed. It is committed, so that a new clone needs no Go either.
+GO_LINTED = ".ci/go-linted"
 
 
 class LintError(Exception):
@@ -58,25 +64,57 @@ def linters() -> None:
             *("lint", "--error-on-warnings", *files("*.js", "*.mjs")),
         ],
         "tsc": [tools.install("typescript") / "node_modules/.bin/tsc", "-p", "apiserver/console/jsconfig.json"],
-        "gofmt": ["sh", "-c", GOFMT_CHECK, "sh", *files("*.go")],
         "runner tests": [
             *("env", "PYTHONPATH=integration-tests:integration-tests/upstream"),
             *("python3", "-B", "-m", "unittest", "discover", "-q", "-s", ".ci/runner/tests", "-t", ".ci"),
         ],
     }
-    for module in files("*go.mod"):
-        # Some modules only pin programs.
-        if not files(f"{Path(module).parent}/*.go"):
-            continue
-        checks[f"go vet {Path(module).parent}"] = [
-            *("env", "CGO_ENABLED=0", "go", "vet", "-C", Path(module).parent),
-            # The flags of the tools' builds, so that Kubernetes is not compiled a second time.
-            *("-trimpath", f"-gcflags={tools.GO_COMPILER_FLAGS}", "./..."),
-        ]
-    environment = tools.go_environment()
-    failed = [name for name, command in checks.items() if not passes(name, command, environment)]
+    failed = [name for name, command in checks.items() if not passes(name, command, dict(os.environ))]
+    failed += lint_changed_go_modules()
     if failed:
         raise LintError(f"problems reported by {', '.join(failed)}")
+
+
+def go_modules() -> dict[str, list[str]]:
+    """The Go files by the directory of their module. Modules that only pin programs have none, and are left out."""
+    directories = {Path(name).parent for name in files("*go.mod")}
+    modules: dict[str, list[str]] = {}
+    for name in sorted(files("*.go")):
+        module = next((parent for parent in Path(name).parents if parent in directories), Path(name).parent)
+        modules.setdefault(str(module), []).append(name)
+    return modules
+
+
+def go_digest(module: str, sources: list[str]) -> str:
+    digest = hashlib.sha256(repr((tools.GO_VERSION, GOFMT_CHECK, GO_VET)).encode())
+    for name in [*sources, *sorted(files(f"{module}/go.mod", f"{module}/go.sum"))]:
+        digest.update(name.encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
+    return digest.hexdigest()
+
+
+def lint_changed_go_modules() -> list[str]:
+    """Returns the checks that failed. Installs Go only if a module differs from its line in GO_LINTED."""
+    path = ROOT / GO_LINTED
+    linted = path.read_text().splitlines() if path.exists() else []
+    lines: list[str] = []
+    failed: list[str] = []
+    for module, sources in go_modules().items():
+        line = f"{go_digest(module, sources)}  {module}"
+        if line not in linted:
+            print(f"{module} has changed since it passed the Go linters; they may take many minutes", flush=True)
+            environment = {**tools.go_environment(), "CGO_ENABLED": "0"}
+            checks: dict[str, list[str | Path]] = {
+                f"gofmt {module}": ["sh", "-c", GOFMT_CHECK, "sh", *sources],
+                f"go vet {module}": ["go", "-C", module, *GO_VET],
+            }
+            failed += [name for name, command in checks.items() if not passes(name, command, environment)]
+        lines.append(line)
+    if lines == linted:
+        print("gofmt and go vet: no Go module has changed", flush=True)
+    elif not failed:
+        path.write_text("".join(f"{line}\n" for line in lines))
+        print(f"updated {GO_LINTED}: commit it", flush=True)
+    return failed
 
 
 def passes(name: str, command: list[str | Path], environment: dict[str, str]) -> bool:
