@@ -1,4 +1,7 @@
-"""Which tests belong to `make test`, `make test-unit` and each part of `make test-full`. Filters are nextest filtersets."""
+"""Which tests belong to `make test`, `make test-unit` and each part of `make test-full`. Filters are nextest filtersets.
+
+A path is a file or a directory of the repository. It may have `*`, which does not match a slash.
+"""
 
 from dataclasses import dataclass, field
 
@@ -19,6 +22,11 @@ class Part:
     profile: str = "full"
     # Defaults; the caller's environment wins.
     env: dict[str, str] = field(default_factory=dict)
+    # The paths of its tests, and of the documents that they read. A path that any suite lists here is no longer a
+    # source of the suites that do not list it.
+    files: tuple[str, ...] = ()
+    # The paths of the product for which `make test-affected` runs it. `make qualify` counts the whole product.
+    covers: tuple[str, ...] = field(default=(), repr=False)
 
 
 def any_of(*filters: str) -> str:
@@ -40,8 +48,14 @@ CLUSTERS = any_of(
     "binary(=cluster) & test(/^(check|health|volume_backups|volume_moves|worst_objects)::/)",
     "binary(=clients) - test(=console_works_in_chromium)",
 )
-DIFFERENTIAL_API = "binary(=differential) & test(/^(api|encodings)::/)"
-DIFFERENTIAL = f"binary(=differential) - ({DIFFERENTIAL_API})"
+DIFFERENTIAL_API = "binary(=differential) & test(/^api::/)"
+# It reads the test data in upstream's sources, which are no part of this repository.
+ENCODINGS = "binary(=differential) & test(/^encodings::/)"
+DIFFERENTIAL = f"binary(=differential) - {any_of(DIFFERENTIAL_API, ENCODINGS)}"
+PEERS = "package(kube-apiserver) & kind(test) & test(/(^|::)peers::/)"
+GRPC_GO = "kind(test) & test(/(^|::)grpc_go::/)"
+PODS_CLIENT = "kind(test) & test(/(^|::)pods_api::/)"
+GO_CLIENTS = any_of(PEERS, GRPC_GO, PODS_CLIENT)
 GATEWAY_APPLICATIONS = "binary(=routing) & test(/^applications::/)"
 NGINX_COMPARISON = "binary(=routing) & test(/^nginx_comparison::/)"
 CEL_COMPARISON = "binary_id(=cel::upstream)"
@@ -56,6 +70,18 @@ SIMULATIONS = any_of(
 )
 # Unit tests that mount a file system.
 UNIT_TESTS_WITH_REQUIREMENTS = "test(/_as_root$/)"
+
+# No other suite than `make test` reads these. It depends on every file, because it lints them.
+MAIN_FILES = (
+    *("*.md", "book.toml", "clippy.toml", "deny.toml", "rustfmt.toml"),
+    *(".ci/go-linted", ".ci/ruff.toml", ".ci/run", ".ci/runner/lint.py", ".ci/runner/tests", ".ci/unlinted"),
+    "integration-tests/tests/controllers",
+)
+TESTS = "integration-tests/tests"
+# Its subdirectories belong to one part each, except for the manual's.
+HOST_TESTS = (f"{TESTS}/systemd/*.*", f"{TESTS}/systemd/manual")
+# A filter that goes by the names of tests may select one in any of these.
+CRATE_TESTS = ("apiserver/tests", "gateway/tests/routing", "kubelet/tests", "libs/cel/tests")
 
 FULL: dict[str, Part] = {
     "clusters": Part(
@@ -72,6 +98,11 @@ FULL: dict[str, Part] = {
             # The PostgreSQL image, and the root file system from which it is built.
             "debian-host",
             "manual-software",
+        ),
+        files=(f"{TESTS}/cluster", f"{TESTS}/clients"),
+        covers=(
+            *("apiserver", "gateway", "kube-proxy", "kubelet", "deploy/grafana", "deploy/prometheus"),
+            *("libs/check-pod", "libs/diagnosis", "libs/local-volumes", "libs/volume-backup"),
         ),
     ),
     "systemd": Part(
@@ -92,19 +123,76 @@ FULL: dict[str, Part] = {
             "containerd-2",
             "tinyproxy",
         ),
+        files=(*HOST_TESTS, f"{TESTS}/systemd/migration/mod.rs", "docs", "README.md", "deploy/README.md"),
+        covers=("deploy", "libs/daemon", "libs/local-volumes", "libs/volume-backup"),
     ),
-    "differential": Part(DIFFERENTIAL, ("kubernetes", "stream-client")),
+    "differential": Part(
+        DIFFERENTIAL,
+        ("kubernetes", "stream-client"),
+        files=(f"{TESTS}/differential/*.rs", f"{TESTS}/differential/controllers", f"{TESTS}/differential/node"),
+        covers=(
+            *("controller-manager", "kube-proxy", "kubelet", "scheduler"),
+            *("libs/controller", "libs/predicates", "libs/streaming"),
+        ),
+    ),
+    # `make test` replays what this part compares with the real programs. KEELSON_REGENERATE=1 rewrites the recordings.
+    "recordings": Part(
+        any_of(DIFFERENTIAL_API, CEL_COMPARISON, ENCODINGS),
+        ("kubernetes", "cel-calls"),
+        env={"KEELSON_UPSTREAM": "1"},
+        files=(
+            *(f"{TESTS}/differential/*.rs", f"{TESTS}/differential/api"),
+            *("integration-tests/recordings", "libs/cel/tests"),
+        ),
+        covers=("libs/api", "libs/unstructured"),
+    ),
+    "go-clients": Part(
+        GO_CLIENTS,
+        ("grpc-go", "peers", "pods-client"),
+        files=("apiserver/tests", "kubelet/tests"),
+        covers=("apiserver", "kubelet", "libs/traces", "proto"),
+    ),
     "gateway": Part(
         any_of(GATEWAY_APPLICATIONS, NGINX_COMPARISON, "binary(=routing) & test(/^malformed::/)"),
         ("coredns", "gateway-applications", "h2spec", "nginx", "oauth2-proxy", "prometheus", "s3-server"),
         new_seed=True,
         env={"KEELSON_CASES": "2000"},
+        files=("gateway/tests/applications", "gateway/tests/routing"),
+        covers=("gateway", "libs/nginx"),
     ),
-    "chaos": Part(CHAOS, ("libfaketime",), env={"KEELSON_CASES": "60"}),
-    "seeds-api": Part(DIFFERENTIAL_API, ("kubernetes",), new_seed=True, env={"KEELSON_CASES": "10000"}),
-    # More draws than any kind has fields. A test stops once it has drawn them all.
-    "seeds-growth": Part(GROWTH, new_seed=True, env={"KEELSON_CASES": "10000"}),
-    "seeds-simulation": Part(SIMULATIONS, new_seed=True, env={"KEELSON_CASES": "200", "SIMULATION_MINUTES": "10"}),
+    "chaos": Part(
+        CHAOS,
+        ("libfaketime",),
+        env={"KEELSON_CASES": "60"},
+        files=(f"{TESTS}/chaos",),
+        covers=("apiserver/raft", "kubelet", "libs/client", "libs/controller"),
+    ),
+    "seeds-api": Part(
+        DIFFERENTIAL_API,
+        ("kubernetes",),
+        new_seed=True,
+        env={"KEELSON_CASES": "10000", "KEELSON_UPSTREAM": "1"},
+        files=(f"{TESTS}/differential/*.rs", f"{TESTS}/differential/api", "integration-tests/recordings"),
+        covers=("apiserver", "libs/api", "libs/cel", "libs/unstructured"),
+    ),
+    "seeds-growth": Part(
+        GROWTH,
+        new_seed=True,
+        # More draws than any kind has fields. A test stops once it has drawn them all.
+        env={"KEELSON_CASES": "10000"},
+        files=CRATE_TESTS,
+        covers=("apiserver", "controller-manager", "gateway", "kube-proxy", "kubelet", "scheduler", "libs/growth"),
+    ),
+    "seeds-simulation": Part(
+        SIMULATIONS,
+        new_seed=True,
+        env={"KEELSON_CASES": "200", "SIMULATION_MINUTES": "10"},
+        files=("apiserver/raft/tests", f"{TESTS}/simulation"),
+        covers=(
+            *("apiserver/raft", "apiserver/store", "controller-manager", "deploy/keelson"),
+            *("kube-proxy", "scheduler"),
+        ),
+    ),
     "upgrade": Part(
         UPGRADE,
         (
@@ -112,6 +200,8 @@ FULL: dict[str, Part] = {
             *("release-2812775", "release-65358c8", "release-f2230b6", "release-d361a4c", "release-5f10baa"),
         ),
         ignored=True,
+        files=HOST_TESTS,
+        covers=("apiserver/raft", "apiserver/store", "deploy", "proto"),
     ),
     "migration": Part(
         MIGRATION,
@@ -119,14 +209,31 @@ FULL: dict[str, Part] = {
             *("debian-host", "old-kubectl", "manual-software"),
             *("kubeadm-1.34", "kubeadm-1.37", "kubeadm-addons", "kubeadm-images", "kubeadm-operator"),
         ),
+        files=(
+            *HOST_TESTS,
+            f"{TESTS}/systemd/migration",
+            "docs/install/migrate-from-kubeadm.md",
+            "docs/install/switch-components.md",
+        ),
+        covers=("apiserver/src", "controller-manager", "deploy/keelson", "kubelet", "libs/migration"),
     ),
     "lifecycle": Part(
         LIFECYCLE,
         ("debian-host", "old-kubectl", "manual-software", "age", "s3-client", "s3-server", "release-5f10baa"),
         new_seed=True,
         optimized=True,
+        files=(*HOST_TESTS, f"{TESTS}/systemd/lifecycle"),
+        covers=("apiserver/raft", "deploy", "libs/client", "libs/daemon"),
     ),
-    "kernel": Part(KERNEL, ("debian-host", "debian-vm", "old-kubectl"), packages="kernel", ignored=True),
+    "kernel": Part(
+        KERNEL,
+        ("debian-host", "debian-vm", "old-kubectl"),
+        packages="kernel",
+        ignored=True,
+        # It runs the kubelet's tests of volume quotas.
+        files=(*HOST_TESTS, "kubelet/tests"),
+        covers=("kube-proxy", "kubelet"),
+    ),
     "platforms": Part(
         PLATFORMS,
         (
@@ -135,6 +242,8 @@ FULL: dict[str, Part] = {
         ),
         packages="platforms",
         ignored=True,
+        files=(*HOST_TESTS, f"{TESTS}/systemd/platforms"),
+        covers=("deploy/keelson", "deploy/packages", "kubelet"),
     ),
 }
 
@@ -142,16 +251,14 @@ FULL: dict[str, Part] = {
 MAIN = Part(
     "all() - "
     + any_of(
-        CLUSTERS, SYSTEMD, DIFFERENTIAL, CHAOS, UPGRADE, MIGRATION, LIFECYCLE, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS
+        *(CLUSTERS, SYSTEMD, DIFFERENTIAL, ENCODINGS, GO_CLIENTS, CHAOS, UPGRADE),
+        *(MIGRATION, LIFECYCLE, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS),
     ),
-    (
-        *("kubernetes", "peers", "pods-client", "playwright", "prometheus", "pebble", "tinyproxy", "grpc-go"),
-        *("cel-calls", "debian-host", "nginx"),
-    ),
+    ("playwright", "prometheus", "pebble", "tinyproxy", "debian-host", "nginx"),
     profile="default",
 )
 UNIT = Part(
-    f"(kind(lib) | kind(bin) | package(api) | package(cel)) - {UNIT_TESTS_WITH_REQUIREMENTS} - {CEL_COMPARISON}",
+    f"(kind(lib) | kind(bin) | package(api) | package(cel)) - {UNIT_TESTS_WITH_REQUIREMENTS}",
     packages=None,
     profile="default",
 )
@@ -174,7 +281,7 @@ SKIPPABLE: dict[str, str] = {
     "debian-vm": KERNEL,
     "django": "binary(=clients) & test(django)",
     "gateway-applications": GATEWAY_APPLICATIONS,
-    "grpc-go": "test(/^grpc_go::/)",
+    "grpc-go": GRPC_GO,
     "h2spec": "test(/^applications::h2spec_/)",
     "javascript-client": "test(=clients_work_unchanged)",
     "k9s": "test(=k9s_works_unchanged)",
@@ -193,9 +300,9 @@ SKIPPABLE: dict[str, str] = {
     "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, MIGRATION, LIFECYCLE, KERNEL, PLATFORMS),
     "pebble": "binary(=cluster) & (test(single_node_cluster_serves_kubectl) | test(/^acme::/))",
     "portmap": "test(/^node_network::host_port_/)",
-    "peers": "test(/::peers::/)",
+    "peers": PEERS,
     "playwright": "binary(=clients) & test(chromium)",
-    "pods-client": "test(/^pods_api::/)",
+    "pods-client": PODS_CLIENT,
     "prometheus": "test(=clients_work_unchanged) | test(=console_works_in_chromium) | test(::prometheus_works_)",
     "python-clients": "test(=clients_work_unchanged) | test(=k9s_works_unchanged)",
     "release-2812775": "test(release_2812775_)",

@@ -8,7 +8,7 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -56,7 +56,8 @@ class InstallError(Exception):
 class Tool:
     # Runs in the tool's empty directory.
     script: str
-    # A glob for the files of this repository that the script uses; a change in them installs the tool again.
+    # Globs, separated by spaces, for the files of this repository that the script uses. A change in them installs
+    # the tool again.
     sources: str | None = None
     needs_micromamba: bool = False
     needs_go: bool = False
@@ -133,7 +134,8 @@ def kubernetes_programs(*packages: str, then: str = "", compiler_flags: str = GO
 
 def go_program(name: str) -> Tool:
     """One of our own programs in that module."""
-    return Tool(kubernetes_programs(f"./{name}").script, sources=f"{UPSTREAM_MODULE}/{name}/*", needs_go=True)
+    sources = f"{UPSTREAM_MODULE}/go.* {UPSTREAM_MODULE}/{name}/*"
+    return Tool(kubernetes_programs(f"./{name}").script, sources=sources, needs_go=True)
 
 
 def pinned_go_program(module: str, package: str) -> Tool:
@@ -336,11 +338,19 @@ def named(*names: str) -> dict[str, Tool]:
     return {name: TOOLS[name] for name in names}
 
 
+def source_files(tool: Tool) -> list[Path]:
+    return [file for pattern in (tool.sources or "").split() for file in sorted(ROOT.glob(pattern))]
+
+
+def source_paths(named_tools: Mapping[str, Tool]) -> list[str]:
+    """The source files of these tools, as Git names them."""
+    return [os.path.relpath(file, ROOT) for tool in named_tools.values() for file in source_files(tool)]
+
+
 def fingerprint(tool: Tool) -> str:
     digest = hashlib.sha256(tool.script.encode())
-    if tool.sources:
-        for file in sorted(ROOT.glob(tool.sources)):
-            digest.update(file.read_bytes())
+    for file in source_files(tool):
+        digest.update(file.read_bytes())
     return digest.hexdigest()
 
 

@@ -8,15 +8,12 @@ import time
 from runner import isolation
 from runner.outcome import FILE_VARIABLE, read_outcome
 from runner.paths import ROOT
+from runner.repository import git
 
-from . import results, suites
+from . import results, sources, suites
 
 DIRECTORY = ROOT / "target" / "qualify"
 RESULTS = DIRECTORY / "results.json"
-
-
-def git(*arguments: str) -> str:
-    return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).strip()
 
 
 def require_clean(commit: str, consequence: str) -> None:
@@ -27,7 +24,7 @@ def require_clean(commit: str, consequence: str) -> None:
         )
 
 
-def run_suite(name: str, arguments: list[str], commit: str) -> results.Attempt:
+def run_suite(name: str, arguments: list[str], commit: str, key: str) -> results.Attempt:
     log = DIRECTORY / f"{name.replace('/', '-')}-{time.strftime('%Y%m%dT%H%M%S')}.log"
     outcome_file = log.with_suffix(".json")
     environment = {**suites.clean_environment(os.environ), FILE_VARIABLE: str(outcome_file), "KEELSON_MAX_FLAKY": "3"}
@@ -35,7 +32,7 @@ def run_suite(name: str, arguments: list[str], commit: str) -> results.Attempt:
     started = time.monotonic()
     with log.open("w") as output:
         status = subprocess.call(["make", *arguments], cwd=ROOT, env=environment, stdout=output, stderr=output)
-    return results.Attempt(commit, status, time.monotonic() - started, read_outcome(outcome_file))
+    return results.Attempt(commit, status, time.monotonic() - started, read_outcome(outcome_file), key)
 
 
 def main() -> int:
@@ -44,11 +41,12 @@ def main() -> int:
     parser.add_argument("names", nargs="*", help="suites, or groups of them")
     arguments = parser.parse_args()
     commit = git("rev-parse", "HEAD")
-    commands = suites.all_suites()
-    selected = suites.select(list(commands), [name for word in arguments.names for name in word.split(",")])
+    defined = suites.all_suites()
+    keys = sources.keys(defined, sources.committed_files(commit))
+    selected = suites.select(list(defined), [name for word in arguments.names for name in word.split(",")])
     DIRECTORY.mkdir(parents=True, exist_ok=True)
     recorded = results.load(RESULTS)
-    pending = [] if arguments.report else results.remaining(selected, recorded, commit)
+    pending = [] if arguments.report else results.remaining(selected, recorded, keys)
     if pending and os.geteuid() != 0:
         raise ValueError("the suites need root")
     for position, name in enumerate(pending, 1):
@@ -58,12 +56,12 @@ def main() -> int:
             if not is_claimed:
                 print("    left to another `make qualify`", flush=True)
                 continue
-            attempt = run_suite(name, commands[name], commit)
+            attempt = run_suite(name, defined[name].arguments, commit, keys[name])
             require_clean(commit, f"the result of {name} ({results.verdict([attempt])}) is not recorded")
             print(f"    {results.verdict(results.record(RESULTS, name, attempt))}", flush=True)
     recorded = results.load(RESULTS)
-    print(results.table(list(commands), recorded, commit))
-    return 0 if arguments.report or results.is_qualified(selected, recorded, commit) else 1
+    print(results.table(list(defined), recorded, keys, commit))
+    return 0 if arguments.report or results.is_qualified(selected, recorded, keys) else 1
 
 
 if __name__ == "__main__":

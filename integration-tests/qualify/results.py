@@ -1,7 +1,7 @@
 """The recorded runs of the suites, which of them remain, and their table."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -19,6 +19,8 @@ class Attempt:
     status: int
     seconds: float
     outcome: Outcome
+    # The digest of all that the suite depends on. A result holds for every commit with the same one.
+    key: str = ""
 
     def succeeded(self) -> bool:
         return self.status == 0 and bool(self.outcome.passed)
@@ -27,8 +29,10 @@ class Attempt:
         return bool(self.outcome.failed_phases) and not self.outcome.passed and not self.outcome.failed
 
 
-# By suite, oldest first. All attempts of a suite are on the same commit.
+# By suite, oldest first. All attempts of a suite have the same key.
 Results = dict[str, list[Attempt]]
+# The key of each suite in the current commit.
+Keys = Mapping[str, str]
 
 
 def load(path: Path) -> Results:
@@ -48,8 +52,8 @@ def save(results: Results, path: Path) -> None:
     temporary.replace(path)
 
 
-def on_commit(results: Results, suite: str, commit: str) -> list[Attempt]:
-    return [attempt for attempt in results.get(suite, []) if attempt.commit == commit]
+def current(results: Results, suite: str, key: str) -> list[Attempt]:
+    return [attempt for attempt in results.get(suite, []) if attempt.key == key]
 
 
 def with_attempt(earlier: list[Attempt], attempt: Attempt) -> list[Attempt]:
@@ -61,7 +65,7 @@ def record(path: Path, suite: str, attempt: Attempt) -> list[Attempt]:
     """Returns the suite's attempts. Other processes may record other suites at the same time."""
     with file_lock(path.with_suffix(".lock")):
         results = load(path)
-        results[suite] = with_attempt(on_commit(results, suite, attempt.commit), attempt)
+        results[suite] = with_attempt(current(results, suite, attempt.key), attempt)
         save(results, path)
     return results[suite]
 
@@ -73,9 +77,9 @@ def claim(path: Path, suite: str, known: Results) -> Iterator[bool]:
         yield is_held and load(path).get(suite) == known.get(suite)
 
 
-def remaining(suites: list[str], results: Results, commit: str) -> list[str]:
-    """The suites that have not run on this commit, and then those that have failed on it."""
-    attempts = {suite: on_commit(results, suite, commit) for suite in suites}
+def remaining(suites: list[str], results: Results, keys: Keys) -> list[str]:
+    """The suites that have not run on their current sources, and then those that have failed on them."""
+    attempts = {suite: current(results, suite, keys[suite]) for suite in suites}
     failed = [suite for suite in suites if attempts[suite] and not attempts[suite][-1].succeeded()]
     return [suite for suite in suites if not attempts[suite]] + failed
 
@@ -88,8 +92,8 @@ def verdict(attempts: list[Attempt]) -> str:
     return "flaky" if len(attempts) > 1 or attempts[0].outcome.flaky else "passed"
 
 
-def is_qualified(suites: list[str], results: Results, commit: str) -> bool:
-    return all(verdict(on_commit(results, suite, commit)) == "passed" for suite in suites)
+def is_qualified(suites: list[str], results: Results, keys: Keys) -> bool:
+    return all(verdict(current(results, suite, keys[suite])) == "passed" for suite in suites)
 
 
 def problems(suite: str, attempts: list[Attempt]) -> list[str]:
@@ -99,8 +103,8 @@ def problems(suite: str, attempts: list[Attempt]) -> list[str]:
     return [f"* {'Flaky' if name in passed else 'Failed'} in {suite}: {name}" for name in sorted(failed)]
 
 
-def table(suites: list[str], results: Results, commit: str) -> str:
-    """In Markdown. The counts are those of each suite's first run on its commit."""
+def table(suites: list[str], results: Results, keys: Keys, commit: str) -> str:
+    """In Markdown. The counts are those of each suite's first run on its sources."""
     rows: list[tuple[str, ...]] = [HEADER, ("---",) * len(HEADER)]
     notes = []
     for suite in suites:
@@ -116,10 +120,10 @@ def table(suites: list[str], results: Results, commit: str) -> str:
             outcome.excluded,
             round(first.seconds / 60),
         )
-        shown_commit = first.commit[:8] + ("" if first.commit == commit else " (other)")
+        shown_commit = first.commit[:8] + ("" if first.key == keys[suite] else " (outdated)")
         rows.append((suite, shown_commit, verdict(attempts), *map(str, counts)))
         notes += problems(suite, attempts)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["| " + " | ".join(map(str.ljust, row, widths)) + " |" for row in rows]
-    summary = f"Commit {commit[:8]} is {'' if is_qualified(suites, results, commit) else 'not '}qualified."
+    summary = f"Commit {commit[:8]} is {'' if is_qualified(suites, results, keys) else 'not '}qualified."
     return "\n".join([*lines, "", *notes, *([""] if notes else []), summary])

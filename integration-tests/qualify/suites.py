@@ -1,12 +1,14 @@
-"""Every suite, and the arguments of `make` that run it."""
+"""Every suite: the arguments of `make` that run it, and what it needs beside the product."""
 
+import re
 import tomllib
 import zlib
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from conformance import specs
-from ecosystem.scenario import discover
-from runner import parts
+from ecosystem.scenario import MODULES, Scenario, discover
+from runner import parts, tools
 from runner.paths import ROOT
 
 # Make's own variables, and those of the Makefile that narrow a suite.
@@ -19,20 +21,69 @@ SETTING_PREFIXES = ("KEELSON_", "SIMULATION_", "NEXTEST_", "PROPTEST_")
 OPTIMIZED = "PROFILE=release"
 
 
-def all_suites() -> dict[str, list[str]]:
+# The ecosystem scenarios use the registry and the images of the conformance suite.
+CONFORMANCE_CODE = f"{tools.UPSTREAM_MODULE}/conformance"
+CONFORMANCE_TOOLS = tools.named(
+    *("kubernetes", "e2e", "e2e-root", "e2e-host", "e2e-vm", "socket-relay", "coredns", "containerd-2", "crictl")
+)
+
+
+@dataclass(frozen=True)
+class Suite:
+    arguments: list[str]
+    # As in `parts.Part`. None stands for every file.
+    files: tuple[str, ...] | None
+    tools: Mapping[str, tools.Tool]
+    # Its entry in a table of suites, so that a change to another entry keeps its result.
+    definition: str = ""
+
+
+def part_suite(arguments: list[str], part: parts.Part) -> Suite:
+    return Suite(arguments, part.files, tools.named(*part.tools), repr(part))
+
+
+def scenario_files(module: str) -> list[str]:
+    """The scenario, and those that it imports."""
+    path = f"{MODULES}/scenarios/{module}.py"
+    imports = re.findall(r"^from \.(\w*) import (\([^)]*|.*)", (ROOT / path).read_text(), re.MULTILINE)
+    names = [name for source, items in imports for name in ([source] if source else re.findall(r"\w+", items))]
+    siblings = [name for name in names if (ROOT / path).with_stem(name).exists()]
+    return [path, *(file for name in siblings for file in scenario_files(name))]
+
+
+def scenario_suite(name: str, scenario: Scenario) -> Suite:
+    shared = (CONFORMANCE_CODE, f"{MODULES}/*.py", f"{MODULES}/*/go.*", f"{MODULES}/scenarios/__init__.py")
+    return Suite(
+        ["test-ecosystem", f"ONLY={name}", OPTIMIZED],
+        (*shared, *scenario_files(name.replace("-", "_"))),
+        {**tools.named("kubernetes", "e2e-root"), **scenario.tools},
+    )
+
+
+def all_suites() -> dict[str, Suite]:
     # New for each version, but the same after a fix, so that the rerun meets the case that failed.
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     # With an odd seed, the lifecycle test starts from the last release.
     seed = f"SEED={zlib.crc32(version.encode()) | 1}"
+    conformance_files = (CONFORMANCE_CODE, f"{tools.UPSTREAM_MODULE}/exclusions.toml")
     return {
-        "test": ["test"],
+        "test": Suite(["test"], None, {}),
         **{
-            f"full/{name}": ["test-full", f"PART={name}", *([seed] if part.new_seed else []), OPTIMIZED]
+            f"full/{name}": part_suite(
+                ["test-full", f"PART={name}", *([seed] if part.new_seed else []), OPTIMIZED], part
+            )
             for name, part in parts.FULL.items()
         },
-        **{f"conformance/{name}": ["conformance", f"PART={name}", seed, OPTIMIZED] for name in specs.PARTS},
-        "conformance-gateway": ["conformance-gateway", OPTIMIZED],
-        **{f"ecosystem/{name}": ["test-ecosystem", f"ONLY={name}", OPTIMIZED] for name in discover()},
+        **{
+            f"conformance/{name}": Suite(
+                ["conformance", f"PART={name}", seed, OPTIMIZED], conformance_files, CONFORMANCE_TOOLS
+            )
+            for name in specs.PARTS
+        },
+        "conformance-gateway": Suite(
+            ["conformance-gateway", OPTIMIZED], (CONFORMANCE_CODE,), tools.named("coredns", "gateway-conformance")
+        ),
+        **{f"ecosystem/{name}": scenario_suite(name, scenario) for name, scenario in discover().items()},
     }
 
 

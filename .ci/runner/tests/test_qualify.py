@@ -10,19 +10,24 @@ from runner import parts
 from runner.outcome import FILE_VARIABLE, Outcome, mark_tests_started, read_outcome
 
 OLD, NEW = "a" * 40, "b" * 40
-PASSED = results.Attempt(NEW, 0, 60, Outcome(["one", "two"]))
-FAILED = results.Attempt(NEW, 2, 120, Outcome(["one"], ["two"]))
-RETRIED = results.Attempt(NEW, 0, 60, Outcome(["one"], ["two"], flaky=["two"]))
-EMPTY = results.Attempt(NEW, 0, 0, Outcome())
-EARLIER = results.Attempt(OLD, 0, 60, Outcome(["one"]))
+KEYS = dict.fromkeys("abcd", "current")
+PASSED = results.Attempt(NEW, 0, 60, Outcome(["one", "two"]), "current")
+FAILED = results.Attempt(NEW, 2, 120, Outcome(["one"], ["two"]), "current")
+RETRIED = results.Attempt(NEW, 0, 60, Outcome(["one"], ["two"], flaky=["two"]), "current")
+EMPTY = results.Attempt(NEW, 0, 0, Outcome(), "current")
+EARLIER = results.Attempt(OLD, 0, 60, Outcome(["one"]), "outdated")
+SAME_SOURCES = results.Attempt(OLD, 0, 60, Outcome(["one"]), "current")
+WITHOUT_KEY = results.Attempt(NEW, 0, 60, Outcome(["one"]))
 
 
 class QualifyTest(unittest.TestCase):
-    def test_only_a_first_run_on_this_commit_qualifies(self):
+    def test_only_a_first_run_on_these_sources_qualifies(self):
         for attempts, verdict, qualifies, remains in [
             ([], "not run", False, True),
             ([PASSED], "passed", True, False),
             ([EARLIER], "passed", False, True),
+            ([SAME_SOURCES], "passed", True, False),
+            ([WITHOUT_KEY], "passed", False, True),
             ([FAILED], "FAILED", False, True),
             ([EMPTY], "FAILED", False, True),
             ([FAILED, PASSED], "flaky", False, False),
@@ -30,8 +35,8 @@ class QualifyTest(unittest.TestCase):
         ]:
             recorded = {"a": attempts}
             self.assertEqual(results.verdict(attempts), verdict)
-            self.assertEqual(results.is_qualified(["a"], recorded, NEW), qualifies, attempts)
-            self.assertEqual(results.remaining(["a"], recorded, NEW), ["a"] * remains, attempts)
+            self.assertEqual(results.is_qualified(["a"], recorded, KEYS), qualifies, attempts)
+            self.assertEqual(results.remaining(["a"], recorded, KEYS), ["a"] * remains, attempts)
 
     def test_attempt_without_tests_is_no_first_run(self):
         not_installed = results.Attempt(NEW, 2, 1, Outcome(failed_phases=["install"]))
@@ -56,7 +61,7 @@ class QualifyTest(unittest.TestCase):
                 self.assertRaisesRegex(ValueError, "results.json is damaged.*delete it", results.load, path)
 
     def test_failed_suites_run_again_after_the_others(self):
-        self.assertEqual(results.remaining(["a", "b"], {"a": [FAILED]}, NEW), ["b", "a"])
+        self.assertEqual(results.remaining(["a", "b"], {"a": [FAILED]}, KEYS), ["b", "a"])
 
     def test_concurrent_runs_divide_the_suites(self):
         with tempfile.TemporaryDirectory() as directory:
@@ -74,11 +79,15 @@ class QualifyTest(unittest.TestCase):
         with tempfile.TemporaryDirectory() as directory:
             path = Path(directory, "results.json")
             results.save({"a": [FAILED, PASSED], "b": [EARLIER], "c": [FAILED]}, path)
-            lines = results.table(["a", "b", "c", "d"], results.load(path), NEW).splitlines()
+            lines = results.table(["a", "b", "c", "d"], results.load(path), KEYS, NEW).splitlines()
         self.assertEqual(
             [" ".join(line.replace("|", "").split()) for line in lines[2:]],
             [
-                *("a bbbbbbbb flaky 1 1 0 0 2", "b aaaaaaaa (other) passed 1 0 0 0 1", "c bbbbbbbb FAILED 1 1 0 0 2"),
+                *(
+                    "a bbbbbbbb flaky 1 1 0 0 2",
+                    "b aaaaaaaa (outdated) passed 1 0 0 0 1",
+                    "c bbbbbbbb FAILED 1 1 0 0 2",
+                ),
                 *("d not run", "", "* Flaky in a: two", "* Failed in c: two", "", "Commit bbbbbbbb is not qualified."),
             ],
         )

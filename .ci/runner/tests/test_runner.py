@@ -1,5 +1,11 @@
+import contextlib
+import io
 import re
+import subprocess
+import tempfile
 import unittest
+from pathlib import Path
+from unittest import mock
 
 from runner import lint, parts, tools
 from runner.paths import ROOT
@@ -56,6 +62,37 @@ class GoTest(unittest.TestCase):
         for module in lint.files("*go.mod"):
             needed = re.search(r"^go (\S+)", (ROOT / module).read_text(), re.MULTILINE)[1]
             self.assertLessEqual(numbers(needed), numbers(tools.GO_VERSION), module)
+
+    def test_main_suite_needs_no_go(self):
+        self.assertEqual([name for name in parts.MAIN.tools if tools.TOOLS[name].needs_go], [])
+
+    def test_only_changed_modules_are_linted(self):
+        root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        subprocess.run(["git", "init", "-q", root], check=True)
+        self.enterContext(mock.patch.object(lint, "ROOT", root))
+        self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        for written, is_clean, linted in [
+            ([".ci/unlinted", "a/go.mod", "a/sub/x.go", "b/go.mod", "b/y.go", "pins/go.mod"], True, ["a", "b"]),
+            (["README.md", "pins/go.sum"], True, []),
+            (["a/go.sum"], True, ["a"]),
+            (["b/go.mod"], True, ["b"]),
+            (["a/sub/x.go"], False, ["a"]),
+            ([], True, ["a"]),
+            (["b/new.go", "stray/z.go"], True, ["b", "stray"]),
+            ([], True, []),
+        ]:
+            for name in written:
+                (root / name).parent.mkdir(parents=True, exist_ok=True)
+                with (root / name).open("a") as file:
+                    file.write("\n")
+            with (
+                mock.patch.object(lint, "passes", return_value=is_clean) as passes,
+                mock.patch.object(tools, "go_environment", return_value={}) as install_go,
+            ):
+                failed = lint.lint_changed_go_modules()
+            checks = [f"{linter} {module}" for module in linted for linter in ("gofmt", "go vet")]
+            self.assertEqual([call.args[0] for call in passes.call_args_list], checks, written)
+            self.assertEqual((failed, install_go.called), ([] if is_clean else checks, bool(linted)), written)
 
     def test_go_programs_are_built_with_the_pinned_go(self):
         for name, tool in tools.TOOLS.items():
