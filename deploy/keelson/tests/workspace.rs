@@ -1,5 +1,6 @@
 //! Rules about the workspace that no compiler keeps: which crate may depend on which. Licences, bans and sources are checked by cargo-deny.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -16,38 +17,52 @@ const PROGRAMS: [&str; 7] = [
     "keelson",
 ];
 
-/// The parts of kube-apiserver, from the top to the bottom, and which of the others each may use.
-const PARTS: [(&str, &[&str]); 11] = [
+/// The libraries that belong to one program, from the top to the bottom, and which of the others each may use.
+const PARTS: [(&str, &[(&str, &str)]); 4] = [
     (
-        "endpoints",
+        "kube-apiserver",
         &[
-            "access",
-            "discovery",
-            "extensions",
-            "kinds",
-            "egress",
-            "raft",
-            "registry",
-            "store",
-            "types",
+            (
+                "endpoints",
+                "access discovery extensions kinds egress raft registry store types",
+            ),
+            ("admission", "access extensions kinds egress registry store types"),
+            ("discovery", "extensions registry types"),
+            ("registry", "access extensions kinds egress store types"),
+            ("access", "egress store types"),
+            ("kinds", "extensions store types"),
+            ("extensions", "egress types"),
+            ("egress", "store types"),
+            ("types", "store"),
+            ("raft", "store"),
+            ("store", ""),
         ],
     ),
     (
-        "admission",
-        &["access", "extensions", "kinds", "egress", "registry", "store", "types"],
+        "kube-controller-manager",
+        &[
+            ("kube-controller-manager-network", "kube-controller-manager-shared"),
+            ("kube-controller-manager-storage", "kube-controller-manager-shared"),
+            ("kube-controller-manager-workloads", "kube-controller-manager-shared"),
+            ("kube-controller-manager-shared", ""),
+        ],
     ),
-    ("discovery", &["extensions", "registry", "types"]),
     (
-        "registry",
-        &["access", "extensions", "kinds", "egress", "store", "types"],
+        "kubelet",
+        &[
+            ("kubelet-pods", "kubelet-volumes kubelet-base"),
+            ("kubelet-volumes", "kubelet-base"),
+            ("kubelet-base", ""),
+        ],
     ),
-    ("access", &["egress", "store", "types"]),
-    ("kinds", &["extensions", "store", "types"]),
-    ("extensions", &["egress", "types"]),
-    ("egress", &["store", "types"]),
-    ("types", &["store"]),
-    ("raft", &["store"]),
-    ("store", &[]),
+    (
+        "keelson",
+        &[
+            ("keelson-provision", "keelson-commands keelson-core"),
+            ("keelson-commands", "keelson-core"),
+            ("keelson-core", ""),
+        ],
+    ),
 ];
 
 fn root() -> PathBuf {
@@ -56,20 +71,31 @@ fn root() -> PathBuf {
     package.ancestors().nth(2).expect("the workspace").to_owned()
 }
 
-fn packages() -> Vec<Value> {
+fn cargo(arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--format-version", "1", "--locked"])
+        .args(arguments)
+        .arg("--locked")
         .current_dir(root())
         .output()
-        .expect("run cargo metadata");
+        .expect("run cargo");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let metadata: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    String::from_utf8(output.stdout).expect("UTF-8")
+}
+
+fn packages() -> Vec<Value> {
+    let metadata: Value = cargo(&["metadata", "--format-version=1", "--no-deps"])
+        .parse()
+        .expect("JSON");
     metadata["packages"].as_array().expect("packages").clone()
 }
 
-/// Packages of the workspace have no registry.
-fn is_ours(package: &Value) -> bool {
-    package["source"].is_null()
+fn directory(package: &Value) -> &Path {
+    let manifest = Path::new(package["manifest_path"].as_str().expect("path"));
+    manifest.parent().expect("a folder")
+}
+
+fn dependencies(package: &Value) -> &[Value] {
+    package["dependencies"].as_array().expect("dependencies")
 }
 
 fn name(package: &Value) -> &str {
@@ -77,46 +103,122 @@ fn name(package: &Value) -> &str {
 }
 
 #[test]
-fn no_program_depends_on_another() {
-    for package in packages().iter().filter(|package| is_ours(package)) {
-        let is_program = PROGRAMS.contains(&name(package));
-        let is_library =
-            package["manifest_path"].as_str().expect("path").contains("/libs/") || name(package) == "proto";
-        for dependency in package["dependencies"].as_array().expect("dependencies") {
-            let on_program = PROGRAMS.contains(&name(dependency));
+fn only_the_integration_tests_depend_on_a_program() {
+    for package in packages().iter().filter(|package| name(package) != "integration-tests") {
+        for dependency in dependencies(package).iter().map(name) {
             assert!(
-                !(on_program && (is_program || is_library)),
-                "{} depends on {}",
-                name(package),
-                name(dependency)
+                !PROGRAMS.contains(&dependency),
+                "{} depends on {dependency}",
+                name(package)
             );
         }
     }
 }
 
+/// Dev-dependencies count, so that a change to one program does not compile another's tests again.
 #[test]
-fn the_parts_of_the_api_server_know_only_those_below_them() {
-    for package in packages().iter().filter(|package| is_ours(package)) {
-        let used = package["dependencies"]
-            .as_array()
-            .expect("dependencies")
-            .iter()
-            .map(name);
-        let mut used: Vec<&str> = used.filter(|used| PARTS.iter().any(|(part, _)| part == used)).collect();
-        used.sort_unstable();
-        used.dedup();
-        match PARTS.iter().find(|(part, _)| *part == name(package)) {
-            Some((part, allowed)) => {
-                let more: Vec<&&str> = used.iter().filter(|used| !allowed.contains(used)).collect();
-                assert!(more.is_empty(), "{part} depends on {more:?}");
+fn the_parts_of_a_program_know_only_those_below_them() {
+    let packages = packages();
+    for (program, parts) in PARTS {
+        let directory = directory(packages.iter().find(|package| name(package) == program).expect(program));
+        for package in &packages {
+            let own = name(package);
+            let part = parts.iter().find(|(part, _)| *part == own);
+            let is_inside = self::directory(package).parent() == Some(directory);
+            assert_eq!(
+                part.is_some(),
+                is_inside,
+                "{own}: PARTS must list the crates of {program}"
+            );
+            if own == program || (own, program) == ("growth-validator", "kube-apiserver") {
+                continue;
             }
-            // `growth` is for tests only, and validates the objects that it generates.
-            None if ["kube-apiserver", "growth"].contains(&name(package)) => {}
-            None => assert!(
-                used.is_empty(),
-                "{} depends on {used:?} of kube-apiserver",
-                name(package)
-            ),
+            let allowed = part.map_or("", |(_, allowed)| allowed);
+            for used in dependencies(package).iter().map(name) {
+                let is_part = used != own && parts.iter().any(|(part, _)| *part == used);
+                assert!(
+                    !is_part || allowed.split(' ').any(|allowed| allowed == used),
+                    "{own} depends on {used} of {program}"
+                );
+            }
+        }
+    }
+}
+
+/// Each crate that the selected packages and their tests compile, with its features.
+fn compiled_crates(selection: &str) -> BTreeSet<String> {
+    let tree = cargo(&["tree", selection, "--prefix=none", "--format={p} [{f}]"]);
+    let crates = tree.lines().filter(|line| !line.is_empty());
+    crates.map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+#[test]
+fn one_package_compiles_with_the_features_of_the_workspace() {
+    let packages = packages();
+    let uses = |package: &Value, used: &str| dependencies(package).iter().any(|each| name(each) == used);
+    let all = compiled_crates("--workspace");
+    let shared = compiled_crates("--package=workspace-hack");
+    // Only a crate of the workspace is followed by its path.
+    let missing = Vec::from_iter(all.difference(&shared).filter(|each| !each.contains(" (/")));
+    assert!(missing.is_empty(), "libs/workspace-hack must enable {missing:#?}");
+
+    let has_features = |package: &&Value| package["features"] != serde_json::json!({});
+    let with_features = Vec::from_iter(packages.iter().filter(has_features).map(name));
+    for package in &packages {
+        let own = name(package);
+        let is_hack = own == "workspace-hack";
+        assert!(
+            is_hack || uses(package, "workspace-hack"),
+            "{own} needs the dev-dependency workspace-hack"
+        );
+        // Only these can still differ, and asking cargo about every package takes half a minute.
+        if is_hack || with_features.iter().any(|used| uses(package, used)) {
+            let compiled = compiled_crates(&format!("--package={own}"));
+            let different = Vec::from_iter(compiled.difference(&all));
+            assert!(
+                different.is_empty(),
+                "`cargo test -p {own}` would compile these again: {different:#?}"
+            );
+        }
+    }
+}
+
+/// These take long, and a second set of features, as for a build script, compiles them twice.
+#[test]
+fn slow_dependencies_of_the_programs_compile_once() {
+    let tree = cargo(&["tree", "--edges=no-dev", "--prefix=none", "--format={p} [{f}]"]);
+    for slow in [
+        "k8s-openapi",
+        "regex-automata",
+        "rustls",
+        "serde",
+        "serde_core",
+        "serde_json",
+        "tokio",
+    ] {
+        let builds = tree.lines().filter(|line| line.split(' ').next() == Some(slow));
+        let builds: BTreeSet<&str> = builds.map(|line| line.trim_end_matches(" (*)")).collect();
+        assert_eq!(builds.len(), 1, "{builds:#?}");
+    }
+}
+
+/// `test = false` saves linking a binary, but would hide a test that is added later.
+#[test]
+fn targets_without_a_test_binary_have_no_tests() {
+    for package in &packages() {
+        let targets = package["targets"].as_array().expect("targets");
+        let has_library = targets.iter().any(|target| target["kind"][0] == "lib");
+        for target in targets.iter().filter(|target| target["test"] == false) {
+            let main = Path::new(target["src_path"].as_str().expect("path"));
+            let mut source = std::fs::read_to_string(main).expect("a source");
+            if target["kind"][0] == "lib" || !has_library {
+                read_sources(main.parent().expect("a folder"), &mut source);
+            }
+            assert!(
+                !source.contains("test]"),
+                "{}: remove `test = false` from its manifest",
+                main.display()
+            );
         }
     }
 }
@@ -124,22 +226,20 @@ fn the_parts_of_the_api_server_know_only_those_below_them() {
 /// What a package depends on is named in its source.
 #[test]
 fn no_dependency_is_dead() {
-    // `kube` wants whoever builds it to choose the version of the API with this one's features; md-5 is called md5 in the code.
-    const UNNAMED: [&str; 2] = ["k8s_openapi", "md_5"];
+    // These only choose features: `kube` wants whoever builds it to choose the version of the API. md-5 is called md5 in the code.
+    const UNNAMED: [&str; 4] = ["k8s_openapi", "serde_core", "workspace_hack", "md_5"];
     let mut dead = Vec::new();
-    for package in packages().iter().filter(|package| is_ours(package)) {
-        let directory = Path::new(package["manifest_path"].as_str().expect("path"))
-            .parent()
-            .expect("a folder");
+    for package in packages().iter().filter(|package| name(package) != "workspace-hack") {
         let mut source = String::new();
-        read_sources(directory, &mut source);
-        for dependency in package["dependencies"].as_array().expect("dependencies") {
+        read_sources(directory(package), &mut source);
+        for dependency in dependencies(package) {
             let named = dependency["rename"]
                 .as_str()
                 .unwrap_or_else(|| name(dependency))
                 .replace('-', "_");
             let is_named = source.contains(&format!("{named}::")) || source.contains(&format!("use {named}"));
-            if !is_named && !UNNAMED.contains(&named.as_str()) {
+            // A package enables its own features for its tests by depending on itself.
+            if !is_named && !UNNAMED.contains(&named.as_str()) && name(dependency) != name(package) {
                 dead.push(format!("{}: {named}", name(package)));
             }
         }
@@ -170,9 +270,8 @@ fn tests_that_the_manual_names_are_there() {
         .collect();
     assert!(named.len() > 10, "{named:?}");
     let mut sources = String::new();
-    for package in packages().iter().filter(|package| is_ours(package)) {
-        let manifest = Path::new(package["manifest_path"].as_str().expect("path"));
-        read_sources(manifest.parent().expect("a folder"), &mut sources);
+    for package in &packages() {
+        read_sources(directory(package), &mut sources);
     }
     for test in named {
         assert!(
@@ -184,7 +283,7 @@ fn tests_that_the_manual_names_are_there() {
 
 #[test]
 fn every_package_takes_the_workspaces_lints() {
-    for package in packages().iter().filter(|package| is_ours(package)) {
+    for package in &packages() {
         let manifest = std::fs::read_to_string(package["manifest_path"].as_str().expect("path")).expect("manifest");
         let lints = manifest
             .split_once("[lints]")
@@ -200,13 +299,11 @@ fn every_package_takes_the_workspaces_lints() {
 
 #[test]
 fn layers_of_the_command_use_only_those_below_them() {
-    const LAYERS: [&str; 9] = [
-        "commands", "local", "fleet", "node", "cluster", "release", "config", "pki", "system",
-    ];
+    const LAYERS: [&str; 7] = ["fleet", "node", "cluster", "release", "config", "pki", "system"];
     let reference = regex::Regex::new(r"\bcrate::(\w+|\{[^}]*)").expect("a pattern");
     for (index, layer) in LAYERS.iter().enumerate() {
         let mut source = String::new();
-        read_sources(&Path::new("src").join(layer), &mut source);
+        read_sources(&Path::new("core/src").join(layer), &mut source);
         for found in reference.captures_iter(&source) {
             for used in found[1].split(|c: char| !c.is_alphanumeric()) {
                 assert!(!LAYERS[..index].contains(&used), "{layer} uses {used}");
