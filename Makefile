@@ -16,7 +16,7 @@ RUNNER := PYTHONPATH=.ci python3 -B -m runner
 SUITE := PYTHONPATH=.ci:integration-tests:integration-tests/upstream python3 -B -m
 TOOLS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/keelson/tools
 
-.PHONY: help up down status build packages release python test test-unit test-full test-tools conformance verify fix generate docs bench
+.PHONY: help up down status build packages release python test test-unit test-full test-affected test-tools conformance verify fix generate docs bench
 .PHONY: test-kernel test-upgrade simulate judge rivals beside chaos conformance-gateway test-ecosystem qualify qualify-report
 
 help:
@@ -28,6 +28,7 @@ help:
 	@echo 'make test        install the test tools, lint, and run the main test suite (needs root)'
 	@echo 'make test-unit   run the unit tests (no root)'
 	@echo 'make test-full   run the long suites, or one with PART=; CONTRIBUTING.md lists the parts (FILTER= SEED= CASES= ONLY=)'
+	@echo 'make test-affected  run the long suites that the changes since BASE=HEAD affect (LIST=1 only names them)'
 	@echo 'make test-ecosystem  run third-party operators and add-ons on local clusters (ONLY=)'
 	@echo 'make test-tools  install the third-party tools of make test, or those in TOOLS='
 	@echo 'make conformance run the Kubernetes conformance suite on a local cluster (PART= FOCUS=)'
@@ -101,6 +102,9 @@ test-unit: python
 
 test-full: python
 	@$(RUNNER) full $(PART)
+
+test-affected: python
+	@PYTHONPATH=.ci python3 -B -m runner.affected $(if $(LIST),--list) $(BASE)
 
 test-tools: python
 	@$(RUNNER) install $(TOOLS)

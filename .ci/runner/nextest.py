@@ -35,7 +35,14 @@ class Build:
 
     def index(self) -> None:
         REPORTS_DIR.mkdir(parents=True, exist_ok=True)
-        listing = ["nextest", "list", "--workspace", *self.targets, "--list-type=binaries-only", "--message-format=json"]
+        listing = [
+            "nextest",
+            "list",
+            "--workspace",
+            *self.targets,
+            "--list-type=binaries-only",
+            "--message-format=json",
+        ]
         for path, arguments in ((self.binaries, listing), (METADATA, ["metadata", "--format-version=1", "--no-deps"])):
             # Another run may be reading it.
             temporary = path.with_suffix(f".{os.getpid()}")

@@ -75,7 +75,7 @@ UNIT_TESTS_WITH_REQUIREMENTS = "test(/_as_root$/)"
 MAIN_FILES = (
     *("*.md", "book.toml", "clippy.toml", "deny.toml", "rustfmt.toml"),
     *(".ci/go-linted", ".ci/ruff.toml", ".ci/run", ".ci/runner/lint.py", ".ci/runner/tests", ".ci/unlinted"),
-    "integration-tests/tests/controllers",
+    *("integration-tests/benchmarks", "integration-tests/tests/controllers"),
 )
 TESTS = "integration-tests/tests"
 # Its subdirectories belong to one part each, except for the manual's.

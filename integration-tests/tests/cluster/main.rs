@@ -82,7 +82,11 @@ fn single_node_cluster_serves_kubectl() {
     // Most of a phase is waiting for the cluster.
     std::thread::scope(|scope| {
         let threads = [objects, pods, storage, gateways].map(|phases| scope.spawn(|| failed_phases(cluster, phases)));
-        failed.extend(threads.into_iter().flat_map(|thread| thread.join().expect("panics are caught")));
+        failed.extend(
+            threads
+                .into_iter()
+                .flat_map(|thread| thread.join().expect("panics are caught")),
+        );
     });
     failed.extend(failed_phases(cluster, disruptive));
     assert!(failed.is_empty(), "failed: {failed:?}");
