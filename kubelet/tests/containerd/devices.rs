@@ -7,7 +7,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kubelet_base::devices::{self, API_VERSION};
+use kubelet_base::devices::API_VERSION;
 use kubelet_base::plugin::PluginClient;
 use kubelet_proto::device_plugin::{
     AllocateRequest, AllocateResponse, ContainerAllocateResponse, Device, DevicePluginOptions, DeviceSpec, Empty,

@@ -13,15 +13,15 @@ pub enum DbusMessageType {
 /// Absent fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DbusMessage {
-    pub(crate) kind: DbusMessageType,
+    pub kind: DbusMessageType,
     pub serial: u32,
-    pub(crate) path: String,
-    pub(crate) interface: String,
+    pub path: String,
+    pub interface: String,
     pub member: String,
-    pub(crate) destination: String,
-    pub(crate) error: String,
+    pub destination: String,
+    pub error: String,
     /// The serial of the call that this replies to.
-    pub(crate) reply_to: u32,
+    pub reply_to: u32,
     pub signature: String,
     /// The number of attached file descriptors.
     pub descriptors: u32,
