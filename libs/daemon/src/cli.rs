@@ -215,8 +215,11 @@ pub fn init_log(options: &LogOptions) {
     // and unreachable members itself. rustls warns of each connection whose server name is an IP address.
     let quiet =
         "h2=info,hyper=info,rustls=info,rustls::msgs::handshake=error,tower=info,sled=info,openraft=off,tonic=info";
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env()
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(format!("{level},{quiet}")));
+    let filter = std::env::var("RUST_LOG")
+        .ok()
+        .map(|filter| crate::log_filter::for_all_crates(&filter))
+        .and_then(|filter| tracing_subscriber::EnvFilter::builder().parse(filter).ok())
+        .unwrap_or_else(|| tracing_subscriber::EnvFilter::new(format!("{level},{quiet}")));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
     // A second initialization in one process, as in tests, is ignored.
     let _ = match (options.logging_format, journal::is_connected()) {

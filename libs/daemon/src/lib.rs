@@ -21,6 +21,7 @@ pub mod hop_headers;
 pub mod http;
 pub mod http_client;
 mod journal;
+mod log_filter;
 #[cfg(target_env = "gnu")]
 pub mod malloc;
 pub mod metrics;
