@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::budget::{Budgets, StepBudget};
 use crate::heartbeats::Heartbeats;
 use crate::json::Json;
-use crate::memory::{text_bytes, value_bytes};
+use crate::memory::{KeptList, text_bytes, value_bytes};
 use crate::pod::Pod;
 use crate::report::shortened;
 use crate::source::{CONCURRENCY, Collection, Reader, TOO_LARGE};
@@ -131,6 +131,8 @@ struct Identity {
 }
 
 type EventsByObject = HashMap<(String, String), Vec<Warning>>;
+/// By kind. A kind that could not be read is absent.
+type ObjectLists = HashMap<&'static str, KeptList<Value>>;
 type Objects = HashMap<&'static str, BTreeMap<String, BTreeMap<String, Value>>>;
 
 pub(crate) struct Snapshot {
@@ -154,7 +156,7 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     /// Only the nodes and their daemons.
     pub async fn read_nodes(reader: &Reader<'_>, now: Timestamp) -> Self {
-        let objects = read_objects(reader, FOR_NODES.to_vec()).await;
+        let objects = take_objects(reader, &load_objects(reader, FOR_NODES.to_vec()).await);
         let heartbeats = if objects.contains_key("Node") {
             Heartbeats::read(reader, now).await
         } else {
@@ -168,8 +170,8 @@ impl Snapshot {
 
     /// Only the volumes, their claims and the nodes.
     pub async fn read_volumes(reader: &Reader<'_>, now: Timestamp) -> Self {
-        let objects = read_objects(reader, vec![NODES, CLAIMS, VOLUMES.required()]).await;
-        Self::with_objects(objects, reader, now)
+        let lists = load_objects(reader, vec![NODES, CLAIMS, VOLUMES.required()]).await;
+        Self::with_objects(take_objects(reader, &lists), reader, now)
     }
 
     fn with_objects(objects: Objects, reader: &Reader<'_>, now: Timestamp) -> Self {
@@ -197,31 +199,42 @@ impl Snapshot {
         } else {
             &[]
         };
-        objects.extend(read_objects(reader, [ALWAYS, more].concat()).await);
-        let has_claims = objects.get(CLAIMS.kind).is_some_and(|claims| !claims.is_empty());
+        let mut lists = load_objects(reader, [ALWAYS, more].concat()).await;
+        let claims = lists.get(CLAIMS.kind);
+        let has_claims = claims.is_some_and(|claims| reader.memory().has_items(claims));
         if has_claims && !reader.namespace.is_empty() {
-            objects.extend(read_objects(reader, vec![VOLUMES]).await);
+            lists.extend(load_objects(reader, vec![VOLUMES]).await);
         }
 
-        let mut pods: BTreeMap<String, Vec<Pod>> = BTreeMap::new();
+        let pod_list = reader.memory().new_list();
+        let mut has_unhealthy_pod = false;
         let mut keep = |text: &str| {
             let pod = Pod::parse(text)?;
+            let namespace = pod.metadata.namespace.clone();
             if pod.full[TOO_LARGE] == true {
-                reader.too_large(PODS, &pod.metadata.namespace);
-            } else if reader.keep(&pod.metadata.namespace, pod.bytes()) {
-                pods.entry(pod.metadata.namespace.clone()).or_default().push(pod);
+                reader.too_large(PODS, &namespace);
+            } else {
+                has_unhealthy_pod |= !pod.full.is_null();
+                reader.memory().push(&pod_list, &namespace, pod.bytes(), pod);
             }
             Ok(())
         };
         let has_all_pods = reader.scan(PODS, &mut keep).await;
 
-        let warnings = read_events(reader, "fieldSelector=type%3DWarning", now).await;
+        let warnings = load_events(reader, "fieldSelector=type%3DWarning", now).await;
         // Only the card of an unhealthy pod shows them.
-        let denials = if warnings.is_some() && pods.values().flatten().any(|pod| !pod.full.is_null()) {
-            read_events(reader, "fieldSelector=reason%3DConnectionDenied", now).await
+        let denials = if warnings.is_some() && has_unhealthy_pod {
+            load_events(reader, "fieldSelector=reason%3DConnectionDenied", now).await
         } else {
             None
         };
+
+        // Until here, a namespace that is given up returns its memory to the others.
+        objects.extend(take_objects(reader, &lists));
+        let mut pods: BTreeMap<String, Vec<Pod>> = BTreeMap::new();
+        for pod in reader.memory().take(&pod_list) {
+            pods.entry(pod.metadata.namespace.clone()).or_default().push(pod);
+        }
         let all_objects = objects.values().flat_map(BTreeMap::values).flat_map(BTreeMap::values);
         Self {
             budgets: assign_budgets(exhausted_budgets(reader), all_objects, &mut pods),
@@ -231,8 +244,8 @@ impl Snapshot {
             pods,
             has_all_pods,
             heartbeats,
-            warnings: warnings.unwrap_or_default(),
-            denials: denials.unwrap_or_default(),
+            warnings: take_events(reader, warnings.as_ref()),
+            denials: take_events(reader, denials.as_ref()),
         }
     }
 
@@ -359,8 +372,8 @@ impl Snapshot {
 }
 
 /// The recent events, or `None` if they cannot be read.
-async fn read_events(reader: &Reader<'_>, filter: &'static str, now: Timestamp) -> Option<EventsByObject> {
-    let mut found = EventsByObject::new();
+async fn load_events(reader: &Reader<'_>, filter: &'static str, now: Timestamp) -> Option<KeptList<Warning>> {
+    let found = reader.memory().new_list();
     let mut keep = |text: &str| {
         let mut event: Warning = serde_json::from_str(text)?;
         let times = [
@@ -378,11 +391,9 @@ async fn read_events(reader: &Reader<'_>, filter: &'static str, now: Timestamp) 
             MAX_EVENT_AGE_SECONDS
         };
         event.message = shortened(&event.message);
-        if event.age < max_age && reader.keep(&event.metadata.namespace, event.bytes()) {
-            found
-                .entry((event.metadata.namespace.clone(), event.involved_object.uid.clone()))
-                .or_default()
-                .push(event);
+        if event.age < max_age {
+            let namespace = event.metadata.namespace.clone();
+            reader.memory().push(&found, &namespace, event.bytes(), event);
         }
         Ok(())
     };
@@ -390,17 +401,29 @@ async fn read_events(reader: &Reader<'_>, filter: &'static str, now: Timestamp) 
     reader.scan(events, &mut keep).await.then_some(found)
 }
 
-async fn read_objects(reader: &Reader<'_>, collections: Vec<Collection<'static>>) -> Objects {
+fn take_events(reader: &Reader<'_>, list: Option<&KeptList<Warning>>) -> EventsByObject {
+    let mut events = EventsByObject::new();
+    for event in list.map(|list| reader.memory().take(list)).unwrap_or_default() {
+        let key = (event.metadata.namespace.clone(), event.involved_object.uid.clone());
+        events.entry(key).or_default().push(event);
+    }
+    events
+}
+
+async fn load_objects(reader: &Reader<'_>, collections: Vec<Collection<'static>>) -> ObjectLists {
     let mut requests = Vec::new();
     for collection in collections {
-        requests.push(async move { (collection.kind, reader.list(collection).await) });
+        requests.push(async move { Some((collection.kind, reader.load(collection).await?)) });
     }
     let lists: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
+    lists.into_iter().flatten().collect()
+}
+
+fn take_objects(reader: &Reader<'_>, lists: &ObjectLists) -> Objects {
     let mut objects = Objects::new();
     for (kind, list) in lists {
-        let Some(list) = list else { continue };
         let namespaces = objects.entry(kind).or_default();
-        for object in list {
+        for object in reader.memory().take(list) {
             namespaces
                 .entry(object.namespace().into())
                 .or_default()

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use crate::Unchecked;
 use crate::json::Json;
-use crate::memory::{MemoryBudget, value_bytes};
+use crate::memory::{KeptList, MemoryBudget, value_bytes};
 use crate::report::shortened;
 
 const MAX_PAGE_SIZE: usize = 500;
@@ -189,7 +189,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn memory(&self) -> MutexGuard<'_, MemoryBudget> {
+    pub fn memory(&self) -> MutexGuard<'_, MemoryBudget> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -198,7 +198,7 @@ impl<'a> Reader<'a> {
         self.memory().charge(namespace, bytes)
     }
 
-    /// Reports a namespace as not checked, and keeps no more of it.
+    /// Reports a namespace as not checked, and frees what it holds in a [`KeptList`].
     pub fn give_up(&self, namespace: &str) {
         self.memory().give_up(namespace);
     }
@@ -382,7 +382,13 @@ impl<'a> Reader<'a> {
 
     /// All objects of a collection, without their bulky parts. `None` if they are unknown.
     pub async fn list(&self, collection: Collection<'_>) -> Option<Vec<Value>> {
-        let mut objects = Vec::new();
+        let objects = self.load(collection).await?;
+        Some(self.memory().take(&objects))
+    }
+
+    /// Like [`Self::list`], for a caller that reads more before it needs the objects.
+    pub async fn load(&self, collection: Collection<'_>) -> Option<KeptList<Value>> {
+        let objects = self.memory().new_list();
         let mut has_room = true;
         let mut keep = |text: &str| {
             let mut object = parse_trimmed(text)?;
@@ -390,16 +396,15 @@ impl<'a> Reader<'a> {
             object["kind"] = collection.kind.into();
             // The Leases of nodes are about the cluster, although they have a namespace.
             let owner = if collection.is_namespaced {
-                object.namespace()
+                object.namespace().to_owned()
             } else {
-                ""
+                String::new()
             };
             if object[TOO_LARGE] == true {
-                self.too_large(collection, owner);
+                self.too_large(collection, &owner);
             }
-            if self.keep(owner, value_bytes(&object)) {
-                objects.push(object);
-            } else if owner.is_empty() {
+            let bytes = value_bytes(&object);
+            if !self.memory().push(&objects, &owner, bytes, object) && owner.is_empty() {
                 has_room = false;
             }
             Ok(())

@@ -93,6 +93,30 @@ async fn namespace_that_exceeds_its_memory_is_not_checked() {
 }
 
 #[tokio::test]
+async fn large_namespaces_leave_room_for_a_small_one() {
+    let service = |namespace: usize, bytes: usize| {
+        let mut service = object(json!({}), json!({}));
+        service["metadata"]["namespace"] = format!("large-{namespace}").into();
+        service["metadata"]["annotations"] = json!({"a": "x".repeat(bytes)});
+        service
+    };
+    // Each takes a little less than half of what the previous ones have left.
+    let fitting = Vec::from_iter((1..=7).map(|number| service(number, (MEMORY >> number) - 5000)));
+    let exceeding = (1..=7).map(|number| service(number, MEMORY / 2));
+    let exceeding = Vec::from_iter(fitting.iter().cloned().chain(exceeding));
+    let mut pods = vec![crashing(1); 20];
+    for (number, pod) in pods.iter_mut().enumerate() {
+        pod["metadata"]["name"] = format!("web-{number}").into();
+    }
+    for (services, given_up) in [(exceeding, 7), (fitting, 1)] {
+        let report = paged_report(Check::Resources, json!({"services": services, "pods": pods})).await;
+        let expected = Vec::from_iter((1..=given_up).map(|number| format!("namespace large-{number}")));
+        assert_eq!(gaps(&report), expected);
+        assert!(reasons(&report).contains(&"CrashLoopBackOff"), "{given_up}");
+    }
+}
+
+#[tokio::test]
 async fn large_page_is_read_in_smaller_ones() {
     let mut large = pod(true, json!({}));
     large["spec"]["containers"][0]["args"] = json!(["x".repeat(1_400_000)]);
