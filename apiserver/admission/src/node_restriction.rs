@@ -495,8 +495,8 @@ const VOLUME_REPORTS: [&str; 5] = [
     "keelson.dev/move-status",
     "keelson.dev/restore-status",
 ];
-/// Half of what an object's annotations may hold, which leaves room to request a backup, restore or move. Reports
-/// rarely exceed 4 KiB, but a runtime's error can quote and escape a backup hook of 16 KiB.
+/// Half of what an object's annotations may hold, which leaves room to request a backup, restore or move. The
+/// kubelet shortens each error to 4 KiB, which escaping can multiply; those of earlier releases do not.
 const MAX_VOLUME_REPORT_BYTES: usize = 128 << 10;
 
 fn volume_report_bytes(volume: &Value) -> usize {

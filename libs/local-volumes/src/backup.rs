@@ -25,7 +25,7 @@ pub struct BackupStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_good: Option<CompletedBackup>,
     /// Why the last attempt failed, with the remedy.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "crate::serialize_error")]
     pub error: Option<String>,
     /// Set while a backup runs.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,7 +62,11 @@ pub struct CompletedBackup {
 #[serde(rename_all = "camelCase")]
 pub struct Verification {
     pub time: Timestamp,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "crate::serialize_error"
+    )]
     pub error: Option<String>,
 }
 

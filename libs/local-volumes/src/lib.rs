@@ -7,8 +7,10 @@ pub mod nfs;
 pub mod restore;
 pub mod state;
 
+use std::borrow::Cow;
+
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// The built-in provisioner's name in a StorageClass.
 pub const PROVISIONER: &str = "keelson.dev/node-folder";
@@ -23,6 +25,8 @@ pub const MOVE: &str = "keelson.dev/move";
 
 /// Leaves room below `PATH_MAX` for the names of a volume and its work files.
 const MAX_DIRECTORY_BYTES: usize = 1024;
+/// The API server allows a node 128 KiB for all its reports on a volume, and JSON can take six bytes for one.
+const MAX_ERROR_BYTES: usize = 4096;
 const SHELL_SYNTAX: [char; 14] = ['"', '\'', '`', '$', ';', '&', '|', '<', '>', '(', ')', '*', '?', '\\'];
 
 /// The parent directory of new volumes on a node, without a slash at the end: the StorageClass's, or else the one in
@@ -49,6 +53,22 @@ pub fn volumes_directory<'a>(of_class: Option<&'a str>, of_node: &'a str, node: 
             format!("the annotation {VOLUMES_DIRECTORY} of node {node}: {expected}; check its kubelet's --root-dir")
         }
     })
+}
+
+/// Shortens an error to fit in an annotation. Keeps both ends, because a chain of errors ends with its cause.
+pub fn bounded_error(text: &str) -> Cow<'_, str> {
+    const OMISSION: &str = " [...] ";
+    if text.len() <= MAX_ERROR_BYTES {
+        return text.into();
+    }
+    let half = (MAX_ERROR_BYTES - OMISSION.len()) / 2;
+    let start = &text[..text.floor_char_boundary(half)];
+    let end = &text[text.ceil_char_boundary(text.len() - half)..];
+    format!("{start}{OMISSION}{end}").into()
+}
+
+fn serialize_error<S: Serializer>(error: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
+    error.as_deref().map(bounded_error).serialize(serializer)
 }
 
 /// A value that is stored as JSON in an annotation.
@@ -105,6 +125,25 @@ mod tests {
             (None, &long, None),
         ] {
             assert_eq!(volumes_directory(of_class, of_node, "n").ok(), expected, "{of_node:?}");
+        }
+    }
+
+    #[test]
+    fn long_error_is_shortened_in_every_report() {
+        fn check<T: JsonAnnotation>(error: &str) {
+            let report = serde_json::json!({"time": "2020-01-01T00:00:00Z", "error": error});
+            let text = T::parse(Some(&report.to_string())).unwrap().to_text();
+            assert!(text.len() < 25 << 10, "{}: {} bytes", T::KEY, text.len());
+            assert!(text.contains("pod a: ") && text.contains(": too long"), "{}", T::KEY);
+            // Otherwise the kubelet would write it again and again.
+            assert_eq!(T::parse(Some(&text)).unwrap().to_text(), text);
+        }
+        for filler in ["x", "é", "€", "\u{1}"] {
+            let error = format!("pod a: {}: too long", filler.repeat(200_000));
+            check::<backup::BackupStatus>(&error);
+            check::<backup::Verification>(&error);
+            check::<restore::RestoreStatus>(&error);
+            check::<moves::MoveStatus>(&error);
         }
     }
 }

@@ -70,7 +70,7 @@ pub struct MoveStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
     /// Why the move is waiting or was cancelled, with the remedy.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "crate::serialize_error")]
     pub error: Option<String>,
     /// Where the target keeps the data that it found at the volume's path. It can be newer than the volume's.
     #[serde(skip_serializing_if = "Option::is_none")]

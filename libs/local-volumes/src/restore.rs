@@ -53,7 +53,7 @@ pub struct RestoreStatus {
     pub id: String,
     pub is_complete: bool,
     /// Why the last attempt failed, with the remedy.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "crate::serialize_error")]
     pub error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,

@@ -377,13 +377,15 @@ impl VolumeTask {
         let Some(volume) = self.current() else { return };
         let stored = volume.annotations();
         let mut annotations = serde_json::Map::new();
-        if BackupStatus::from_annotations(stored).unwrap_or_default() != self.backup_status {
-            annotations.insert(BackupStatus::KEY.into(), self.backup_status.to_text().into());
+        // Compared as text, in which a long error is shortened.
+        let backup_status = self.backup_status.to_text();
+        if BackupStatus::from_annotations(stored).unwrap_or_default().to_text() != backup_status {
+            annotations.insert(BackupStatus::KEY.into(), backup_status.into());
         }
         let request = RestoreRequest::from_annotations(stored);
         if let Some(status) = &self.restore_status
             && request.is_some_and(|request| request.id == status.id)
-            && RestoreStatus::from_annotations(stored).as_ref() != Some(status)
+            && stored.get(RestoreStatus::KEY) != Some(&status.to_text())
         {
             annotations.insert(RestoreStatus::KEY.into(), status.to_text().into());
         }

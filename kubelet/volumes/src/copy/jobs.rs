@@ -183,7 +183,7 @@ impl Copier {
             }
             let annotations = match &copied {
                 Ok(()) => json!({COPIED_AT: format!("{:.0}", jiff::Timestamp::now()), ERROR: null}),
-                Err(error) => json!({ERROR: error.to_string()}),
+                Err(error) => json!({ERROR: local_volumes::bounded_error(&error.to_string())}),
             };
             let patch = Patch::Merge(json!({"metadata": {"uid": volume.uid(), "annotations": annotations}}));
             let api = self.client.api::<PersistentVolume>();
