@@ -120,6 +120,8 @@ type WebhookKey = (String, String);
 
 /// Whether a Keelson daemon is renewing its own Lease. A hanging webhook would otherwise stop them all, including those
 /// needed to restart the webhook's pod.
+///
+/// Unlike [`crate::own_objects`], this also skips the webhooks from static manifests, and skips no policy.
 fn is_own_lease_renewal(attributes: &RequestAttributes, user: &UserInfo) -> bool {
     let leads = |name: &str| user.name.strip_prefix("system:") == Some(name) && attributes.name == name;
     (attributes.group.as_str(), attributes.resource.as_str()) == ("coordination.k8s.io", "leases")
