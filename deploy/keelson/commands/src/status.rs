@@ -16,13 +16,14 @@ use keelson_core::node::gateway::{self, GATEWAY};
 use keelson_core::node::host_state::HostState;
 use keelson_core::node::install::CONFIG_DIR;
 use keelson_core::node::node_list::NodeList;
-use keelson_core::node::{CLUSTER_DIR, files, library_updates, preflight, units};
+use keelson_core::node::{CLUSTER_DIR, files, library_updates, preflight, units, unused_volumes};
 use keelson_core::system::{block_on, host, output, report, unit_properties};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use super::backup::record;
 use super::member::{self, MembershipClient};
+use super::reset::VOLUMES_DIR;
 use super::why::problems;
 
 /// journalctl flags for how many warnings to show, and since when.
@@ -89,6 +90,7 @@ pub fn status(report_migration: fn() -> usize) -> Result<()> {
     problem_count += report_certificates(OffsetDateTime::now_utc())?;
     let mut warnings = preflight::warnings(machine.raft_id.is_some())?;
     warnings.extend(library_updates::pending_restart());
+    warnings.extend(unused_volumes::warning(&machine.name, Path::new(VOLUMES_DIR)));
     let registries = files::applied().ok().flatten().unwrap_or_default().config.registries;
     match containerd_registries::problem(&registries) {
         Ok(None) => (),

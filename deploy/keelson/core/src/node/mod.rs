@@ -32,6 +32,7 @@ pub mod services;
 pub mod token_join;
 mod unit_monitor;
 pub mod units;
+pub mod unused_volumes;
 mod watches;
 
 use anyhow::Result;

@@ -138,7 +138,7 @@ fn describe_local(answer: Option<(&str, Result<Vec<Value>>)>, directory: &Path) 
     lines
 }
 
-fn list_own(name: &str) -> Result<Vec<Value>> {
+pub(super) fn list_own(name: &str) -> Result<Vec<Value>> {
     let api = super::client_as("kubelet")?;
     // The only list that a kubelet may read.
     let mut volumes = block_on(api.list(VOLUMES_PATH, &format!("{NODE_LABEL}={name}")))??;
