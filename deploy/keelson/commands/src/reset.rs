@@ -98,35 +98,13 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
     let root = Path::new("/");
     let found = HostState::read(root);
     let is_rehearsal = rehearsal::is_active();
-    if !is_rehearsal && !is_keelson_installed(&found, root) {
+    if is_rehearsal {
+        confirm_end_of_rehearsal(arguments)?;
+    } else if is_keelson_installed(&found, root) {
+        confirm_and_leave(&found, arguments)?;
+    } else {
         output::line("this host is not part of a cluster; nothing to reset");
         return Ok(());
-    }
-    let name = found.machine.as_ref().map(|machine| machine.name.as_str());
-    if is_rehearsal {
-        output::line(format_args!(
-            "this ends the rehearsal, and deletes the copy of the cluster with everything in {}",
-            REHEARSAL_DIRS.join(", ")
-        ));
-        for volume in rehearsal_volumes::list()?
-            .iter()
-            .filter(|path| !path.starts_with(VOLUMES_DIR))
-        {
-            output::line(format_args!("  and {}", volume.display()));
-        }
-    } else {
-        keelson_core::node::node_volumes::print_local(name, Path::new(VOLUMES_DIR));
-    }
-    match (arguments.yes, is_rehearsal) {
-        (true, _) => (),
-        (false, true) => output::confirm()?,
-        (false, false) => confirm(&found)?,
-    }
-    if !is_rehearsal && let Err(error) = leave_raft_group(&found) {
-        ensure!(
-            arguments.force,
-            "{error:#}; the other control plane nodes may lose quorum without this one: start them first, or use --force"
-        );
     }
     let took_backups = super::backup::own_settings().is_some();
     output::line("stopping the daemons");
@@ -183,6 +161,38 @@ pub fn reset(arguments: &ResetArguments) -> Result<()> {
         );
     }
     output::line("this host is no longer part of a cluster; the Keelson binaries remain installed");
+    Ok(())
+}
+
+fn confirm_end_of_rehearsal(arguments: &ResetArguments) -> Result<()> {
+    output::line(format_args!(
+        "this ends the rehearsal, and deletes the copy of the cluster with everything in {}",
+        REHEARSAL_DIRS.join(", ")
+    ));
+    for volume in rehearsal_volumes::list()? {
+        if !volume.starts_with(VOLUMES_DIR) {
+            output::line(format_args!("  and {}", volume.display()));
+        }
+    }
+    if !arguments.yes {
+        output::confirm()?;
+    }
+    Ok(())
+}
+
+/// What only a member of a live cluster does before its files are deleted.
+fn confirm_and_leave(found: &HostState, arguments: &ResetArguments) -> Result<()> {
+    let name = found.machine.as_ref().map(|machine| machine.name.as_str());
+    keelson_core::node::node_volumes::print_local(name, Path::new(VOLUMES_DIR));
+    if !arguments.yes {
+        confirm(found)?;
+    }
+    if let Err(error) = leave_raft_group(found) {
+        ensure!(
+            arguments.force,
+            "{error:#}; the other control plane nodes may lose quorum without this one: start them first, or use --force"
+        );
+    }
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
+use keelson_core::node::bundle::NodeDescription;
 use keelson_core::node::host_state::{self, RESTORE_FILE, STORE_DIR};
 use keelson_core::node::node_list::{VIRTUAL_ADDRESS_FILE, api_server_address};
 use keelson_core::node::units::PausedUnit;
@@ -153,30 +154,20 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
         taken_at(&contents)
     );
     let is_rehearsal = arguments.rehearsal.rehearse;
+    let present = ExistingState::read(root);
     if is_rehearsal {
+        check_rehearsal_keys(&present, content(&kept, CONFIG_DIR, "pki/ca.crt"))?;
         // It may name a directory that the live cluster shares.
         kept.remove(Path::new(schedule::ENV_FILE.trim_start_matches('/')));
     }
-    let content = |directory: &str, name: &str| kept.get(&Path::new(directory).join(name)).map(|file| &*file.content);
-    let authority = content(CONFIG_DIR, "pki/ca.crt");
-    let present = ExistingState::read(root);
-    if is_rehearsal {
-        ensure!(
-            authority.is_some(),
-            "the backup contains only API objects; a rehearsal needs one with the keys"
-        );
-        ensure!(
-            present.authority.is_none() || present.authority.as_deref() == authority,
-            "this host rehearses with another CA; end that rehearsal with `keelson reset` first"
-        );
-    }
+    let authority = content(&kept, CONFIG_DIR, "pki/ca.crt");
     let may_replace = arguments.replace || rehearsal::is_unfinished();
     let files = choose_mode(&present, authority, may_replace, &taken_at(&contents))?;
     let node_list = match (&files, NodeList::load(&root.join(CLUSTER_DIR))?) {
         (RestoreMode::Complete, present) if !present.is_empty() => present,
         _ => NodeList::from_backup(
-            content(CLUSTER_DIR, "machines.json").context("the backup contains no node list")?,
-            content(CONFIG_DIR, "pki/kubelet.kubeconfig").unwrap_or_default(),
+            content(&kept, CLUSTER_DIR, "machines.json").context("the backup contains no node list")?,
+            content(&kept, CONFIG_DIR, "pki/kubelet.kubeconfig").unwrap_or_default(),
         )?,
     };
     let first = node_list.local_node().context("the node list is empty")?;
@@ -186,32 +177,7 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
         rehearsal::address_like(first.address)
     } else {
         let address = arguments.address.unwrap_or(first.address);
-        let virtual_address = content(CLUSTER_DIR, VIRTUAL_ADDRESS_FILE);
-        let virtual_address = virtual_address.and_then(|text| str::from_utf8(text).ok()?.trim().parse().ok());
-        let is_same_node = files == RestoreMode::Complete && address == first.address;
-        let is_serving = files == RestoreMode::Complete && is_api_server_running();
-        if !is_same_node && !host::addresses()?.contains(&first.address) {
-            let name = &first.name;
-            let remedy = format!(
-                "run this command on {name} with --replace; or power off {name}, because this host would take its place and run its pods"
-            );
-            let server = [(name.clone(), api_server_address(first.address))];
-            ensure_stopped(&server, &remedy, &kept, &files)?;
-        }
-        let mut servers = others.clone();
-        // This host's own API server may be the one behind it.
-        if let Some(address) = virtual_address.filter(|_| !is_serving) {
-            servers.push((
-                format!("the node with the virtual IP {address}"),
-                api_server_address(address),
-            ));
-        }
-        let remedy = format!(
-            "first run `{SET_ASIDE_COMMAND}` on every other control plane node, and power off any other host that is {}",
-            first.name
-        );
-        ensure_stopped(&servers, &remedy, &kept, &files)?;
-        check_address(address, is_same_node)?;
+        check_takeover(&first, address, &others, &kept, &files)?;
         address
     };
 
@@ -260,13 +226,70 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
             .context("the rehearsal is unfinished, and this command can be run again");
     }
     run_init(&first.name, address)?;
+    print_next_steps(&moved, is_paused, others);
+    finish(&contents, &files)
+}
+
+fn content<'a>(kept: &'a BTreeMap<PathBuf, BackupFile>, directory: &str, name: &str) -> Option<&'a [u8]> {
+    kept.get(&Path::new(directory).join(name)).map(|file| &*file.content)
+}
+
+/// `authority` is the backup's CA certificate.
+fn check_rehearsal_keys(present: &ExistingState, authority: Option<&[u8]>) -> Result<()> {
+    ensure!(
+        authority.is_some(),
+        "the backup contains only API objects; a rehearsal needs one with the keys"
+    );
+    ensure!(
+        present.authority.is_none() || present.authority.as_deref() == authority,
+        "this host rehearses with another CA; end that rehearsal with `keelson reset` first"
+    );
+    Ok(())
+}
+
+/// Fails unless this host can take the place of the node `first` at `address`, with no other host serving the cluster.
+fn check_takeover(
+    first: &NodeDescription,
+    address: IpAddr,
+    others: &[(String, String)],
+    kept: &BTreeMap<PathBuf, BackupFile>,
+    mode: &RestoreMode,
+) -> Result<()> {
+    let name = &first.name;
+    let virtual_address = content(kept, CLUSTER_DIR, VIRTUAL_ADDRESS_FILE);
+    let virtual_address = virtual_address.and_then(|text| str::from_utf8(text).ok()?.trim().parse().ok());
+    let is_same_node = *mode == RestoreMode::Complete && address == first.address;
+    let is_serving = *mode == RestoreMode::Complete && is_api_server_running();
+    if !is_same_node && !host::addresses()?.contains(&first.address) {
+        let remedy = format!(
+            "run this command on {name} with --replace; or power off {name}, because this host would take its place and run its pods"
+        );
+        let server = [(name.clone(), api_server_address(first.address))];
+        ensure_stopped(&server, &remedy, kept, mode)?;
+    }
+    let mut servers = others.to_vec();
+    // This host's own API server may be the one behind it.
+    if let Some(address) = virtual_address.filter(|_| !is_serving) {
+        servers.push((
+            format!("the node with the virtual IP {address}"),
+            api_server_address(address),
+        ));
+    }
+    let remedy = format!(
+        "first run `{SET_ASIDE_COMMAND}` on every other control plane node, and power off any other host that is {name}"
+    );
+    ensure_stopped(&servers, &remedy, kept, mode)?;
+    check_address(address, is_same_node)
+}
+
+fn print_next_steps(moved: &[PathBuf], are_manifests_paused: bool, others: Vec<(String, String)>) {
     for directory in moved {
         output::line(format_args!(
             "the previous data was moved to {}; delete it once you have verified the restore",
             directory.display()
         ));
     }
-    if is_paused {
+    if are_manifests_paused {
         output::line(manifests::PAUSED_MESSAGE);
     }
     for (mut other, _) in others {
@@ -278,7 +301,6 @@ fn restore_from(path: &Path, arguments: &RestoreArguments) -> Result<()> {
             "{other}: run `{SET_ASIDE_COMMAND}` on that node, unless you already have, before starting its API server; it will then rejoin"
         ));
     }
-    finish(&contents, &files)
 }
 
 /// Continues the daily backups, and lists what a backup cannot bring back.
