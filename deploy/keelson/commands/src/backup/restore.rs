@@ -285,7 +285,7 @@ fn check_takeover(
 fn print_next_steps(moved: &[PathBuf], are_manifests_paused: bool, others: Vec<(String, String)>) {
     for directory in moved {
         output::line(format_args!(
-            "the previous data was moved to {}; delete it once you have verified the restore",
+            "the previous data was moved to {}; keep it until you know that you need nothing that the backup lacks",
             directory.display()
         ));
     }
