@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use keelson_core::cluster::api::ApiClient;
+use keelson_core::cluster::ca_rotation::published_ca_bundle;
 use keelson_core::cluster::config_store::StoredConfig;
 use keelson_core::cluster::drain;
 use keelson_core::cluster::kubeconfig::KubeconfigFlags;
@@ -157,9 +158,10 @@ impl Reboot<'_> {
             })
             .await?;
         }
+        let ca_bundle = published_ca_bundle(&self.api).await?;
         let hosts = in_parallel(&nodes, |node| {
             let remote = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
-            remote.probe(false)?.ensure_is_node(&node.name, &Default::default())?;
+            remote.probe(false)?.ensure_is_node(&node.name, &ca_bundle)?;
             let is_due =
                 !arguments.if_required || run.is_current(&node.name) || remote.query(IS_REQUIRED_SCRIPT, "")?;
             Ok(is_due.then_some(remote))

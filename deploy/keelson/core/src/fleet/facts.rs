@@ -9,7 +9,7 @@ use crate::release::package::PackageFormat;
 use crate::release::platform::{self, Platform};
 
 pub const PROBE_SCRIPT: &str = include_str!("probe.sh");
-const CA_FILE: &str = "/etc/kubernetes/pki/ca.crt";
+pub(super) const CA_FILE: &str = "/etc/kubernetes/pki/ca.crt";
 
 #[derive(Debug, Default)]
 pub struct HostFacts {
@@ -38,11 +38,11 @@ pub struct HostFacts {
 }
 
 impl HostFacts {
-    /// A node reports its own address, and could name any host that accepts the administrator's SSH key. `cas` are
-    /// those of the cluster, or empty if they are unknown.
-    pub fn ensure_is_node(&self, name: &str, cas: &BTreeSet<String>) -> Result<()> {
+    /// A node reports its own address, and could name any host that accepts the administrator's SSH key, such as a
+    /// node of the same name in another cluster. `ca_bundle` has this cluster's CAs.
+    pub fn ensure_is_node(&self, name: &str, ca_bundle: &str) -> Result<()> {
         ensure!(
-            self.name.as_deref() == Some(name) && (cas.is_empty() || !cas.is_disjoint(&self.cas)),
+            self.name.as_deref() == Some(name) && !cas_in(ca_bundle).is_disjoint(&self.cas),
             "{name}: the host at its address is not this node"
         );
         Ok(())
@@ -95,11 +95,6 @@ impl HostFacts {
     }
 }
 
-/// [`HostFacts::cas`] of this host. They change during a CA rotation.
-pub(super) fn own_cas() -> BTreeSet<String> {
-    cas_in(&std::fs::read_to_string(CA_FILE).unwrap_or_default())
-}
-
 fn cas_in(pem: &str) -> BTreeSet<String> {
     let pairs = pem.lines().zip(pem.lines().skip(1));
     let first_lines = pairs.filter(|(header, _)| header.contains("BEGIN"));
@@ -112,14 +107,15 @@ mod tests {
 
     #[test]
     fn node_is_known_by_its_name_and_ca() {
-        let cas = BTreeSet::from(["old".to_owned(), "new".to_owned()]);
-        for (facts, expected) in [
-            ("name w1\nca old", true),
-            ("name w2\nca old", false),
-            ("name w1\nca foreign", false),
-            ("", false),
+        let both = "-----BEGIN CERTIFICATE-----\nold\n-----BEGIN CERTIFICATE-----\nnew\n";
+        for (facts, bundle, expected) in [
+            ("name w1\nca old", both, true),
+            ("name w2\nca old", both, false),
+            ("name w1\nca foreign", both, false),
+            ("name w1\nca foreign", "", false),
+            ("", both, false),
         ] {
-            let outcome = HostFacts::parse(facts).ensure_is_node("w1", &cas);
+            let outcome = HostFacts::parse(facts).ensure_is_node("w1", bundle);
             assert_eq!(outcome.is_ok(), expected, "{facts}");
         }
     }

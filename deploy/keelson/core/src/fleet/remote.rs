@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use serde::de::DeserializeOwned;
 
-use super::facts::{HostFacts, PROBE_SCRIPT, own_cas};
+use super::facts::{CA_FILE, HostFacts, PROBE_SCRIPT};
 use super::ssh::SshTarget;
 use crate::cluster::nodes::ClusterNode;
 use crate::cluster::workloads::WorkloadsFlag;
@@ -53,7 +53,9 @@ impl Remote {
     pub fn for_node(node: &ClusterNode, user: &str) -> Result<(Self, HostFacts)> {
         let remote = Self::with_config(node, Some(user), &node::files::applied()?.unwrap_or_default().config)?;
         let facts = HostFacts::parse(&remote.run(PROBE_SCRIPT, "")?);
-        facts.ensure_is_node(&node.name, &own_cas())?;
+        // Read each time, because a rotation changes it.
+        let ca_bundle = std::fs::read_to_string(CA_FILE).with_context(|| format!("cannot read {CA_FILE}"))?;
+        facts.ensure_is_node(&node.name, &ca_bundle)?;
         Ok((remote, facts))
     }
 
