@@ -2,6 +2,7 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use ::http::Method;
 use serde_json::{Value, json};
@@ -13,13 +14,18 @@ thread_local! {
     pub(super) static LARGEST_ALLOCATION: Cell<usize> = const { Cell::new(0) };
 }
 
+/// Unoptimized, counting takes a tenth of the CPU time of every other test in this binary.
+pub(super) static IS_COUNTING: AtomicBool = AtomicBool::new(false);
+
 struct CountingAllocator;
 
 // SAFETY: it passes each call on to the system allocator.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        COUNT.set(COUNT.get() + 1);
-        LARGEST_ALLOCATION.set(LARGEST_ALLOCATION.get().max(layout.size()));
+        if IS_COUNTING.load(Ordering::Relaxed) {
+            COUNT.set(COUNT.get() + 1);
+            LARGEST_ALLOCATION.set(LARGEST_ALLOCATION.get().max(layout.size()));
+        }
         // SAFETY: the caller's contract is the same.
         unsafe { System.alloc(layout) }
     }
@@ -75,6 +81,7 @@ async fn hottest_requests_keep_their_allocation_counts() {
         ),
     ];
     let mut changed = Vec::new();
+    IS_COUNTING.store(true, Ordering::Relaxed);
     for (method, path, content_type, body, expected) in requests {
         let mut counts = Vec::new();
         for i in 10..60 {

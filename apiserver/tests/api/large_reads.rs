@@ -8,7 +8,7 @@ use http_body_util::BodyExt;
 use proto::cluster::{Resource, WatchRequest};
 use serde_json::{Value, json};
 
-use super::heap_allocations::LARGEST_ALLOCATION;
+use super::heap_allocations::{IS_COUNTING, LARGEST_ALLOCATION};
 use super::streams::websocket;
 use crate::{MAPS, TestApiServer, TestClient};
 
@@ -79,6 +79,7 @@ async fn no_format_is_buffered_whole() {
         (resumed, TABLE),
         (resumed, "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io"),
     ] {
+        IS_COUNTING.store(true, std::sync::atomic::Ordering::Relaxed);
         LARGEST_ALLOCATION.set(0);
         let path = format!("{MAPS}?{query}");
         let mut response = admin
@@ -93,7 +94,7 @@ async fn no_format_is_buffered_whole() {
     let (socket, _) = websocket(&admin, &format!("{MAPS}?{resumed}"), "").await;
     assert_eq!(socket.take(OBJECTS).map(Result::unwrap).count().await, OBJECTS);
     largest.push((resumed, "WebSocket", LARGEST_ALLOCATION.take()));
-    largest.retain(|(.., bytes)| *bytes > 4 << 20);
+    largest.retain(|(.., bytes)| !(1..=4 << 20).contains(bytes));
     assert_eq!(largest, []);
     server.stop().await;
 }
