@@ -68,6 +68,19 @@ SIMULATIONS = any_of(
     "test(/^(scheduler|peers|cluster::fencing)::simulation::/)",
     "test(/fast_failover::tests::simulation_/)",
 )
+# Huge objects, hundreds of containers and runtimes that hang.
+LIMITS = any_of(
+    "binary(=containerd) & test(/^isolation::/)",
+    "binary(=controllers) & test(/^(limits|memory)::/)",
+    "binary(=routing) & test(/^object_growth::/)",
+    "package(admission) & test(/^growth_tests::/)",
+)
+# These call `testing::brief_or_full`.
+BRIEF_IN_MAIN = any_of(
+    "test(=kill::acknowledged_writes_survive_kill_9)",
+    "test(=simulation_keeps_workload_invariants_and_converges)",
+    "test(=store_stays_consistent_under_faults)",
+)
 # Unit tests that mount a file system.
 UNIT_TESTS_WITH_REQUIREMENTS = "test(/_as_root$/)"
 
@@ -75,7 +88,7 @@ UNIT_TESTS_WITH_REQUIREMENTS = "test(/_as_root$/)"
 MAIN_FILES = (
     *("*.md", "book.toml", "clippy.toml", "deny.toml", "rustfmt.toml"),
     *(".ci/go-linted", ".ci/ruff.toml", ".ci/run", ".ci/runner/lint.py", ".ci/runner/tests", ".ci/unlinted"),
-    *("integration-tests/benchmarks", "integration-tests/tests/controllers"),
+    "integration-tests/benchmarks",
 )
 TESTS = "integration-tests/tests"
 # Its subdirectories belong to one part each, except for the manual's.
@@ -151,6 +164,15 @@ FULL: dict[str, Part] = {
         ("grpc-go", "peers", "pods-client"),
         files=("apiserver/tests", "kubelet/tests"),
         covers=("apiserver", "kubelet", "libs/traces", "proto"),
+    ),
+    "stress": Part(
+        any_of(LIMITS, BRIEF_IN_MAIN),
+        env={"KEELSON_STRESS": "1"},
+        files=(*CRATE_TESTS, "apiserver/raft/tests", f"{TESTS}/controllers", f"{TESTS}/simulation"),
+        covers=(
+            *("apiserver", "controller-manager", "gateway", "kubelet", "scheduler"),
+            *("libs/growth", "libs/isolation", "libs/nginx", "libs/services"),
+        ),
     ),
     "gateway": Part(
         any_of(GATEWAY_APPLICATIONS, NGINX_COMPARISON, "binary(=routing) & test(/^malformed::/)"),
@@ -252,7 +274,7 @@ MAIN = Part(
     "all() - "
     + any_of(
         *(CLUSTERS, SYSTEMD, DIFFERENTIAL, ENCODINGS, GO_CLIENTS, CHAOS, UPGRADE),
-        *(MIGRATION, LIFECYCLE, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS),
+        *(MIGRATION, LIFECYCLE, KERNEL, PLATFORMS, GATEWAY_APPLICATIONS, LIMITS),
     ),
     ("playwright", "prometheus", "pebble", "tinyproxy", "debian-host", "nginx"),
     profile="default",

@@ -15,8 +15,6 @@ use store::{ReadAt, Store, Txn, TxnOutcome};
 use crate::fixture::{eventually, list, single, text, value};
 use crate::members::{RaftTestCluster, create, serve};
 
-const ROUNDS: u64 = 200;
-const MIN_WRITES: usize = 2_000;
 const WRITERS: usize = 8;
 const KEYS: usize = 20;
 
@@ -108,9 +106,10 @@ async fn acknowledged_writes_survive_kill_9() {
     let dir = tempfile::tempdir().unwrap();
     let mut counters: HashMap<String, u64> = HashMap::new();
     let (mut writes, mut revision) = (0, 0);
-    for round in 0..ROUNDS * 10 {
+    let (rounds, min_writes) = testing::brief_or_full((40, 400), (200, 2_000));
+    for round in 0..rounds * 10 {
         // A busy machine needs more rounds for the same number of writes.
-        if round >= ROUNDS && writes > MIN_WRITES {
+        if round >= rounds && writes > min_writes {
             break;
         }
         // The kill time ranges from mid-startup to a few hundred writes later.
@@ -139,7 +138,7 @@ async fn acknowledged_writes_survive_kill_9() {
             store.shutdown().await;
         }
     }
-    assert!(writes > MIN_WRITES, "only {writes} writes were made");
+    assert!(writes > min_writes, "only {writes} writes were made");
     assert_eq!(counters.values().sum::<u64>(), revision, "one revision a write");
 }
 

@@ -33,7 +33,6 @@ use store::{ModelStore, SharedStore};
 use users::SimulatedUsers;
 
 const SEED: &str = "SIMULATION_SEED";
-const SEEDS: u64 = 5;
 /// Fault periods per run, each followed by convergence.
 const ROUNDS: usize = 2;
 /// User actions per round.
@@ -276,7 +275,7 @@ fn simulation_keeps_workload_invariants_and_converges() {
         // A fresh thread, whose `HashMap` keys are not seeded yet.
         return std::thread::spawn(move || simulate(seed)).join().expect("no panic");
     }
-    let next = Mutex::new(testing::seeds(SEEDS));
+    let next = Mutex::new(testing::seeds(testing::brief_or_full(2, 5)));
     std::thread::scope(|scope| {
         let work = || {
             while let Some(seed) = { next.lock().next() } {

@@ -8,4 +8,4 @@ mod seeds;
 pub use port::ReservedPort;
 pub use recording::Recording;
 pub use requirements::{require_programs, require_root, tool};
-pub use seeds::{env_number, seeds};
+pub use seeds::{brief_or_full, env_number, seeds};

@@ -30,8 +30,6 @@ use operators::{OperatorAction, SimOperator};
 
 const SEED_ENV: &str = "SIMULATION_SEED";
 const MINUTES_ENV: &str = "SIMULATION_MINUTES";
-/// Seeds used by the regular test run.
-const DEFAULT_SEEDS: std::ops::Range<u64> = 0..6;
 /// Fault-injection rounds per run, each followed by a recovery phase.
 const ROUNDS: usize = 4;
 /// Additional rounds in which a disk flips bits.
@@ -569,13 +567,13 @@ fn store_stays_consistent_under_faults() {
     let first = if until.is_some() {
         number("KEELSON_SEED").unwrap_or_else(|| rand::random_range(1000..1 << 40))
     } else {
-        DEFAULT_SEEDS.start
+        0
     };
     let next = Mutex::new(first..);
     let work = || {
         loop {
             let seed = next.lock().next().expect("there are more");
-            let is_over = until.map_or(seed >= DEFAULT_SEEDS.end, |until| Instant::now() > until);
+            let is_over = until.map_or(seed >= testing::brief_or_full(2, 6), |until| Instant::now() > until);
             if is_over {
                 return;
             }
