@@ -43,7 +43,7 @@ fn describe(mut paths: Vec<PathBuf>, volumes: &[Value]) -> Option<String> {
         return None;
     }
     let mut lines = vec![
-        "no volume of this node uses this data; if its volume was restored from an earlier backup, it is the only copy of the later changes:".to_owned(),
+        "no provisioned volume uses this data, though a PersistentVolume that you wrote may; if its volume was restored from an earlier backup, it is the only copy of the later changes:".to_owned(),
     ];
     for path in paths.iter().take(MAX_LISTED) {
         let change = last_change(path, SCAN_TIME_PER_VOLUME);
