@@ -10,9 +10,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 
 from . import lint, nextest, parts, tools
+from .locks import SharedLock
 from .outcome import mark_tests_started
 from .parts import Part
-from .paths import ROOT
+from .paths import REPORTS_DIR, ROOT
 from .report import Phase, Report, TestResult
 from .stages import Stage, stages_of
 
@@ -23,6 +24,11 @@ class Run:
         self.report = Report()
         self.started = time.monotonic()
         self.seed = os.environ.get("KEELSON_SEED", str(int(time.time())))
+        # One worker, because cargo's commands lock the target directory.
+        self.cargo = ThreadPoolExecutor(max_workers=1)
+        self.background = ThreadPoolExecutor()
+        self.builds: dict[nextest.Build, Future[bool]] = {}
+        self.is_over = False
 
     def elapsed(self) -> float:
         return time.monotonic() - self.started
@@ -60,39 +66,50 @@ class Run:
     def test(self, selected: dict[str, Part], with_lints: bool) -> None:
         for part in selected.values():
             self.check(part)
-        # One worker, because cargo's commands lock the target directory.
-        with ThreadPoolExecutor(max_workers=1) as cargo, ThreadPoolExecutor() as background:
-            builds: dict[nextest.Build, Future[bool]] = {}
-
-            def compile_once(build: nextest.Build) -> Future[bool]:
-                if build not in builds:
-                    builds[build] = cargo.submit(self.phase, f"build ({build.name})", build.compile)
-                return builds[build]
-
+        try:
             for name, part in selected.items():
-                stages = stages_of(name, part)
-                compile_once(stages[0].build)
-                if not self.phase(f"install ({name})", partial(self.install, part)):
-                    continue
-                # Indexing needs nextest, which the install phase brings.
-                ready = [cargo.submit(self.index, stage, compile_once(stage.build)) for stage in stages]
-                runs = [background.submit(self.run_when, *pair) for pair in zip(ready, stages, strict=True)]
-                if with_lints:
-                    self.phase("linters", lint.linters)
-                    if ready[-1].result():
-                        self.phase("clippy", lint.clippy)
-                failed = [result for run in runs for result in run.result() if not result.passed]
-                if not ready[-1].result():
-                    return
-                if 0 < len(failed) <= int(os.environ.get("KEELSON_MAX_FLAKY", "0")):
-                    self.phase(f"retry ({name})", partial(self.retry, failed, part))
+                with SharedLock(REPORTS_DIR / "run.lock") as machine:
+                    if not self.test_part(name, part, with_lints, machine):
+                        return
+        finally:
+            # After Ctrl-C, what is still queued must not start.
+            self.is_over = True
+            self.cargo.shutdown(cancel_futures=True)
+
+    def test_part(self, name: str, part: Part, with_lints: bool, machine: SharedLock) -> bool:
+        """Returns whether the workspace compiles."""
+        stages = stages_of(name, part)
+        self.compile_once(stages[0].build)
+        if not self.phase(f"install ({name})", partial(self.install, part)):
+            return True
+        # Indexing needs nextest, which the install phase brings.
+        ready = [self.cargo.submit(self.index, stage, self.compile_once(stage.build)) for stage in stages]
+        runs = [self.background.submit(self.run_when, *pair, machine) for pair in zip(ready, stages, strict=True)]
+        if with_lints:
+            self.phase("linters", lint.linters)
+            if ready[-1].result():
+                self.phase("clippy", lint.clippy)
+        failed = [result for run in runs for result in run.result() if not result.passed]
+        if ready[-1].result() and 0 < len(failed) <= int(os.environ.get("KEELSON_MAX_FLAKY", "0")):
+            self.phase(f"retry ({name})", partial(self.retry, failed, part))
+        return ready[-1].result()
+
+    def compile_once(self, build: nextest.Build) -> Future[bool]:
+        if build not in self.builds:
+            earlier = list(self.builds.values())
+            self.builds[build] = self.cargo.submit(
+                lambda: all(each.result() for each in earlier) and self.phase(f"build ({build.name})", build.compile)
+            )
+        return self.builds[build]
 
     def index(self, stage: Stage, compiled: Future[bool]) -> bool:
         return compiled.result() and self.phase(f"index ({stage.name})", stage.build.index)
 
-    def run_when(self, ready: Future[bool], stage: Stage) -> list[TestResult]:
+    def run_when(self, ready: Future[bool], stage: Stage, machine: SharedLock) -> list[TestResult]:
         results: list[TestResult] = []
-        if ready.result():
+        if ready.result() and not self.is_over:
+            # Two runs in one clone would overload the machine, and share the reports' paths.
+            machine.acquire()
             self.phase(f"tests ({stage.name})", lambda: results.extend(self.run_stage(stage)))
         self.report.results.extend(results)
         return results
@@ -104,8 +121,9 @@ class Run:
             print(f"KEELSON_SEED={env['KEELSON_SEED']}", flush=True)
         if only := os.environ.get("KEELSON_FILTER"):
             tests = f"({tests}) & ({only})"
-        if self.skips:
-            skipped = parts.any_of(*(parts.SKIPPABLE[skip] for skip in self.skips))
+        # A test may need a tool in one part and not in another. containerd is a Debian package.
+        if skips := [skip for skip in self.skips if skip in (*part.tools, "containerd")]:
+            skipped = parts.any_of(*(parts.SKIPPABLE[skip] for skip in skips))
             count = build.count(f"({tests}) & {skipped}", part.ignored)
             self.report.skipped += count
             tests = f"({tests}) - {skipped}"

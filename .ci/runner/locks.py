@@ -1,8 +1,9 @@
 """File locks between concurrent test runs."""
 
 import fcntl
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 
@@ -19,3 +20,17 @@ def file_lock(path: Path, *, wait: bool = True) -> Iterator[bool]:
                 print(f"waiting for another process to release {path}", flush=True)
                 fcntl.flock(file, fcntl.LOCK_EX)
         yield is_held
+
+
+class SharedLock(ExitStack):
+    """A file lock that the threads of this process hold together, from the first `acquire` to the end of the `with`."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self.path = path
+        self.guard = threading.Lock()
+        self.is_held = False
+
+    def acquire(self) -> None:
+        with self.guard:
+            self.is_held = self.is_held or self.enter_context(file_lock(self.path))

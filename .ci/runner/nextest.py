@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from .locks import file_lock
 from .parts import Part, any_of
 from .paths import REPORTS_DIR, ROOT, TARGET_DIR
 from .report import TestResult, parse_junit
@@ -81,11 +80,9 @@ def run(name: str, build: Build, tests: str, part: Part, env: Mapping[str, str],
     report = REPORTS_DIR / part.profile / "junit.xml"
     command = ["cargo", "nextest", "run", f"--profile={part.profile}", "--no-tests=fail"]
     command += [*build.selection(tests, part.ignored), *options]
-    # Runs with one profile in one clone share the report's path.
-    with file_lock(REPORTS_DIR / f"{part.profile}.lock"):
-        report.unlink(missing_ok=True)
-        status = subprocess.call(command, cwd=ROOT, env={**env, **os.environ})
-        results = parse_junit(report.replace(REPORTS_DIR / f"{name}.xml").read_text()) if report.exists() else []
+    report.unlink(missing_ok=True)
+    status = subprocess.call(command, cwd=ROOT, env={**env, **os.environ})
+    results = parse_junit(report.replace(REPORTS_DIR / f"{name}.xml").read_text()) if report.exists() else []
     if not results or (status != 0 and all(result.passed for result in results)):
         raise subprocess.CalledProcessError(status, "cargo nextest run")
     return results
