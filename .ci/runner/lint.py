@@ -113,7 +113,8 @@ def lint_changed_go_modules() -> list[str]:
         print("gofmt and go vet: no Go module has changed", flush=True)
     elif not failed:
         path.write_text("".join(f"{line}\n" for line in lines))
-        print(f"updated {GO_LINTED}: commit it", flush=True)
+        # Otherwise CI would pass with a stale file, and every new clone would need Go.
+        failed.append(f"{GO_LINTED}, which is now up to date: commit it")
     return failed
 
 

@@ -114,7 +114,7 @@ FULL: dict[str, Part] = {
         ),
         files=(f"{TESTS}/cluster", f"{TESTS}/clients"),
         covers=(
-            *("apiserver", "gateway", "kube-proxy", "kubelet", "deploy/grafana", "deploy/prometheus"),
+            *("apiserver", "gateway", "kube-proxy", "kubelet", "deploy/grafana", "deploy/keelson", "deploy/prometheus"),
             *("libs/check-pod", "libs/diagnosis", "libs/local-volumes", "libs/volume-backup"),
         ),
     ),
@@ -171,7 +171,7 @@ FULL: dict[str, Part] = {
         files=(*CRATE_TESTS, "apiserver/raft/tests", f"{TESTS}/controllers", f"{TESTS}/simulation"),
         covers=(
             *("apiserver", "controller-manager", "gateway", "kubelet", "scheduler"),
-            *("libs/growth", "libs/isolation", "libs/nginx", "libs/services"),
+            *("libs/growth", "libs/nginx"),
         ),
     ),
     "gateway": Part(
@@ -203,7 +203,7 @@ FULL: dict[str, Part] = {
         # More draws than any kind has fields. A test stops once it has drawn them all.
         env={"KEELSON_CASES": "10000"},
         files=CRATE_TESTS,
-        covers=("apiserver", "controller-manager", "gateway", "kube-proxy", "kubelet", "scheduler", "libs/growth"),
+        covers=(*("apiserver", "controller-manager", "gateway", "kube-proxy", "kubelet", "scheduler"), *("libs/diagnosis", "libs/growth"),),
     ),
     "seeds-simulation": Part(
         SIMULATIONS,
@@ -254,7 +254,7 @@ FULL: dict[str, Part] = {
         ignored=True,
         # It runs the kubelet's tests of volume quotas.
         files=(*HOST_TESTS, "kubelet/tests"),
-        covers=("kube-proxy", "kubelet"),
+        covers=("kube-proxy", "kubelet", "libs/local-volumes"),
     ),
     "platforms": Part(
         PLATFORMS,

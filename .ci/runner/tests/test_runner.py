@@ -92,7 +92,8 @@ class GoTest(unittest.TestCase):
                 failed = lint.lint_changed_go_modules()
             checks = [f"{linter} {module}" for module in linted for linter in ("gofmt", "go vet")]
             self.assertEqual([call.args[0] for call in passes.call_args_list], checks, written)
-            self.assertEqual((failed, install_go.called), ([] if is_clean else checks, bool(linted)), written)
+            stale = [".ci/go-linted, which is now up to date: commit it"] if linted else []
+            self.assertEqual((failed, install_go.called), (stale if is_clean else checks, bool(linted)), written)
 
     def test_go_programs_are_built_with_the_pinned_go(self):
         for name, tool in tools.TOOLS.items():
