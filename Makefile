@@ -60,7 +60,7 @@ release:
 	deploy/packages/release "$(KEY)" "$(OUTPUT)" $(MACHINES:%=$(TARGET)/%-unknown-linux-gnu/dist)
 
 up:
-	@deploy/plan-build up $(TARGET)/$(PROFILE)
+	@deploy/plan-build "$(PROFILE)" "$(TARGET)"
 	deploy/install-packages run
 	cargo build --profile $(PROFILE) --locked
 	$(KEELSON) local up --dir $(DIR) --nodes $(NODES) --control-planes $(CONTROL_PLANES)
@@ -94,7 +94,7 @@ export KEELSON_FOCUS = $(value FOCUS)
 export KEELSON_FILTER = $(value FILTER)
 
 test: python
-	@deploy/plan-build test $(TARGET)/debug
+	@deploy/plan-build test "$(TARGET)"
 	@$(RUNNER) test
 
 test-unit: python
@@ -167,5 +167,5 @@ bench: export KEELSON_BENCH_RIVALS ?= $(TOOLS_DIR)/nginx-mainline/env
 bench: python
 	deploy/install-packages run
 	@$(RUNNER) install coredns-optimized kubernetes-optimized kwok nginx-mainline
-	cargo build --profile dist --locked --workspace
+	cargo build --profile dist --locked --workspace --exclude workspace-hack --exclude growth-validator
 	$(TARGET)/dist/bench $(ONLY)

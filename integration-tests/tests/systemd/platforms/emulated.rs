@@ -135,13 +135,13 @@ fn arm64_programs() -> PathBuf {
     cargo.args([
         "build",
         "--locked",
-        "--profile=quick",
+        "--profile=suite",
         "--target",
         TARGET,
         "--target-dir",
     ]);
     host(cargo.arg(&directory).current_dir(".."));
-    directory.join(TARGET).join("quick")
+    directory.join(TARGET).join("suite")
 }
 
 #[test]
