@@ -203,7 +203,10 @@ FULL: dict[str, Part] = {
         # More draws than any kind has fields. A test stops once it has drawn them all.
         env={"KEELSON_CASES": "10000"},
         files=CRATE_TESTS,
-        covers=(*("apiserver", "controller-manager", "gateway", "kube-proxy", "kubelet", "scheduler"), *("libs/diagnosis", "libs/growth"),),
+        covers=(
+            *("apiserver", "controller-manager", "gateway", "kube-proxy", "kubelet", "scheduler"),
+            *("libs/diagnosis", "libs/growth"),
+        ),
     ),
     "seeds-simulation": Part(
         SIMULATIONS,

@@ -10,7 +10,7 @@ pub fn program(name: &str) -> PathBuf {
     let path = path_of(name);
     assert!(
         is_built(name),
-        "{} is not built: cargo build --workspace",
+        "{} is not built: cargo build --workspace --bins --tests",
         path.display()
     );
     path

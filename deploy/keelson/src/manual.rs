@@ -114,7 +114,7 @@ fn documented_flags_exist() {
     let mut valid_flags = BTreeSet::new();
     for (daemon, _) in node::UNITS {
         let help = Command::new(directory.join(daemon)).arg("--help").output();
-        let help = help.unwrap_or_else(|error| panic!("{daemon}: {error}; run cargo build --workspace first"));
+        let help = help.unwrap_or_else(|error| panic!("{daemon}: {error}; run cargo build --workspace --bins --tests"));
         let help = String::from_utf8_lossy(&help.stdout).into_owned();
         let flags = help.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
         valid_flags.extend(flags.filter(|word| word.starts_with("--")).map(str::to_owned));

@@ -66,7 +66,7 @@ fn build_dir() -> PathBuf {
     for program in DAEMONS.iter().chain(&["keelson"]) {
         assert!(
             directory.join(program).is_file(),
-            "{program} is not built; run cargo build --workspace first"
+            "{program} is not built; run cargo build --workspace --bins --tests"
         );
     }
     directory

@@ -75,7 +75,8 @@ fn help(command: &str) -> Help {
     let mut words = command.split(' ');
     let program = binaries.join(words.next().expect("a program"));
     let output = Command::new(program).args(words).arg("--help").env_clear().output();
-    let output = output.unwrap_or_else(|error| panic!("{command}: {error}; run cargo build --workspace first"));
+    let output =
+        output.unwrap_or_else(|error| panic!("{command}: {error}; run cargo build --workspace --bins --tests"));
     assert!(output.status.success(), "{command} --help: {output:?}");
     parse(&String::from_utf8_lossy(&output.stdout))
 }
