@@ -343,10 +343,13 @@ pub struct TestGateway {
 impl TestGateway {
     /// Requests shutdown, and waits until a connected client is told so.
     pub fn stop(&self) {
+        const BODY: &str = "404: no route matches this request\n";
         let mut stream = connect(self.port.number());
         let mut is_leaving = || {
             stream.write_all(b"GET / HTTP/1.1\r\nHost: none.test\r\n\r\n").unwrap();
-            read_until(&mut stream, "served here\n").contains("connection: close\r\n")
+            let response = read_until(&mut stream, BODY);
+            assert!(response.ends_with(BODY), "{response}");
+            response.contains("connection: close\r\n")
         };
         assert!(!is_leaving());
         self.shutdown.request();
