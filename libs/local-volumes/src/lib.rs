@@ -135,7 +135,7 @@ mod tests {
             let text = T::parse(Some(&report.to_string())).unwrap().to_text();
             assert!(text.len() < 25 << 10, "{}: {} bytes", T::KEY, text.len());
             assert!(text.contains("pod a: ") && text.contains(": too long"), "{}", T::KEY);
-            // Otherwise the kubelet would write it again and again.
+            // Otherwise the kubelet would write it repeatedly.
             assert_eq!(T::parse(Some(&text)).unwrap().to_text(), text);
         }
         for filler in ["x", "é", "€", "\u{1}"] {
