@@ -3,30 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::{Kubectl, eventually};
-
-/// The path of a Keelson binary in the same build directory as this test. Panics if it was not built.
-pub fn program(name: &str) -> PathBuf {
-    let path = path_of(name);
-    assert!(
-        is_built(name),
-        "{} is not built: cargo build --workspace --bins --tests",
-        path.display()
-    );
-    path
-}
+use crate::{Kubectl, eventually, program};
 
 pub fn is_built(name: &str) -> bool {
-    path_of(name).exists()
-}
-
-fn path_of(name: &str) -> PathBuf {
-    let this = std::env::current_exe().expect("the path of this program");
-    let mut directory = this.parent().expect("its folder");
-    if directory.ends_with("deps") {
-        directory = directory.parent().expect("the folder of the build");
-    }
-    directory.join(name)
+    testing::programs_directory().join(name).exists()
 }
 
 pub struct Cluster {

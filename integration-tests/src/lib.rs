@@ -12,8 +12,9 @@ pub mod upstream;
 mod wait;
 
 pub use cgroup::MemoryLimit;
-pub use cluster::{Cluster, is_built, program};
+pub use cluster::{Cluster, is_built};
 pub use control_plane::ControlPlane;
 pub use kubectl::{Kubectl, KubectlOutput};
 pub use network::{isolate_network, within};
+pub use testing::program;
 pub use wait::{eventually, poll};

@@ -109,12 +109,10 @@ fn documented_units_exist() {
 
 #[test]
 fn documented_flags_exist() {
-    let directory = std::env::current_exe().expect("this program");
-    let directory = directory.ancestors().nth(2).expect("cargo's directory").to_owned();
     let mut valid_flags = BTreeSet::new();
     for (daemon, _) in node::UNITS {
-        let help = Command::new(directory.join(daemon)).arg("--help").output();
-        let help = help.unwrap_or_else(|error| panic!("{daemon}: {error}; run cargo build --workspace --bins --tests"));
+        let help = Command::new(testing::program(daemon)).arg("--help").output();
+        let help = help.expect(daemon);
         let help = String::from_utf8_lossy(&help.stdout).into_owned();
         let flags = help.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
         valid_flags.extend(flags.filter(|word| word.starts_with("--")).map(str::to_owned));

@@ -60,9 +60,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The directory with the built daemons.
 fn build_dir() -> PathBuf {
-    let own = std::env::current_exe().expect("this program");
-    let beside_tests = own.parent().and_then(Path::parent).expect("cargo's folder");
-    let directory = std::env::var_os("KEELSON_PROGRAMS").map_or_else(|| beside_tests.to_owned(), PathBuf::from);
+    let directory = std::env::var_os("KEELSON_PROGRAMS").map_or_else(testing::programs_directory, PathBuf::from);
     for program in DAEMONS.iter().chain(&["keelson"]) {
         assert!(
             directory.join(program).is_file(),

@@ -121,8 +121,7 @@ struct Validator {
 
 impl Validator {
     fn start() -> Self {
-        let test = std::env::current_exe().expect("the path of this test");
-        let program = test.with_file_name("../growth-validator");
+        let program = testing::programs_directory().join("growth-validator");
         let started = Command::new(&program)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

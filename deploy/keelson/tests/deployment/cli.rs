@@ -1,18 +1,15 @@
 //! What scripts, shells and distributions expect of the built programs.
 
-use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
 
 /// Runs a script with the built programs on the `PATH`, and returns its exit code and standard output.
 fn bash(script: &str) -> (i32, String) {
-    let test = std::env::current_exe().expect("the test executable");
-    let programs: &Path = test.ancestors().nth(2).expect("cargo's output directory");
     let mut bash = Command::new("bash");
     bash.args(["-c", &format!("PATH=$programs:$PATH; {script}")]);
     let output = bash
-        .env("programs", programs)
+        .env("programs", testing::programs_directory())
         .env_remove("NO_COLOR")
         .output()
         .expect("run bash");

@@ -70,13 +70,10 @@ fn parse(output: &str) -> Help {
 
 /// Runs `command`, such as `keelson pki`, with `--help`.
 fn help(command: &str) -> Help {
-    let test = std::env::current_exe().expect("the test executable");
-    let binaries = test.ancestors().nth(2).expect("cargo's output directory");
     let mut words = command.split(' ');
-    let program = binaries.join(words.next().expect("a program"));
+    let program = testing::program(words.next().expect("a program"));
     let output = Command::new(program).args(words).arg("--help").env_clear().output();
-    let output =
-        output.unwrap_or_else(|error| panic!("{command}: {error}; run cargo build --workspace --bins --tests"));
+    let output = output.expect(command);
     assert!(output.status.success(), "{command} --help: {output:?}");
     parse(&String::from_utf8_lossy(&output.stdout))
 }
