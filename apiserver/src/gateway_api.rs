@@ -22,7 +22,7 @@ use crate::config::{Config, DefaultObjects};
 
 /// CustomResourceDefinitions, one per YAML document.
 const CRD_MANIFESTS: &str = include_str!("gateway_api/definitions.yaml");
-const CRDS: Gvr = ("apiextensions.k8s.io", "v1", "customresourcedefinitions");
+pub(crate) const CRDS: Gvr = ("apiextensions.k8s.io", "v1", "customresourcedefinitions");
 const GATEWAY_CLASSES: Gvr = ("gateway.networking.k8s.io", "v1", "gatewayclasses");
 const INGRESS_CLASSES: Gvr = ("networking.k8s.io", "v1", "ingressclasses");
 /// Upstream's annotations for a CRD's release and channel.
@@ -172,7 +172,7 @@ fn is_behind(present: &Value, wanted: &Value) -> bool {
 }
 
 /// The existing CRD with the new spec. Foreign annotations and labels are preserved.
-fn updated(present: &Value, wanted: &Value) -> Value {
+pub(crate) fn updated(present: &Value, wanted: &Value) -> Value {
     let mut new = present.clone();
     new["spec"] = wanted["spec"].clone();
     for field in ["annotations", "labels"] {

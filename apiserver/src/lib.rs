@@ -44,6 +44,7 @@ mod gateway_api;
 mod health;
 mod housekeeping;
 pub mod migration;
+mod own_api;
 mod peer_refresh;
 mod reviews;
 mod server_leases;
@@ -335,6 +336,10 @@ async fn start(
     critical::spawn(
         "Gateway API",
         gateway_api::install(registry.clone(), config.clone(), shutdown.child()),
+    );
+    critical::spawn(
+        "keelson.dev",
+        own_api::keep_installed(registry.clone(), config.clone(), shutdown.child()),
     );
     critical::spawn(
         "allocations",

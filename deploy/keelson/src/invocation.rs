@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result};
 use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
-use keelson_core::system::output;
+use keelson_host::system::output;
 
 use crate::Cli;
 

@@ -1,7 +1,7 @@
 //! `keelson`, the operator CLI: certificates, multi-node and local clusters, backups, upgrades and diagnostics.
 //!
 //! This crate only parses the command line. Each of the others uses only those after it: [`keelson_provision`],
-//! [`keelson_commands`], [`keelson_core`].
+//! [`keelson_commands`], [`keelson_core`], [`keelson_host`].
 
 mod invocation;
 #[cfg(test)]
@@ -13,8 +13,8 @@ use keelson_commands::{
     backup, check, config, console, fencing, ingress, init_config, kubectl, manifests, member, pki, reset, setup,
     status, support, token, user, virtual_address, volume, why,
 };
-use keelson_core::node;
-use keelson_core::system::{output, report};
+use keelson_host::node;
+use keelson_host::system::{output, report};
 use keelson_provision::{apply, image, local, migrate, upgrade};
 
 /// Set up and operate Keelson, a Kubernetes cluster manager.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use clap::CommandFactory;
-use keelson_core::node;
+use keelson_host::node;
 
 use crate::invocation::Invocation;
 use lines::Line;

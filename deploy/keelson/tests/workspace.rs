@@ -298,12 +298,12 @@ fn every_package_takes_the_workspaces_lints() {
 }
 
 #[test]
-fn layers_of_the_command_use_only_those_below_them() {
-    const LAYERS: [&str; 7] = ["fleet", "node", "cluster", "release", "config", "pki", "system"];
+fn layers_of_keelson_host_use_only_those_below_them() {
+    const LAYERS: [&str; 5] = ["node", "cluster", "config", "pki", "system"];
     let reference = regex::Regex::new(r"\bcrate::(\w+|\{[^}]*)").expect("a pattern");
     for (index, layer) in LAYERS.iter().enumerate() {
         let mut source = String::new();
-        read_sources(&Path::new("core/src").join(layer), &mut source);
+        read_sources(&root().join("libs/keelson-host/src").join(layer), &mut source);
         for found in reference.captures_iter(&source) {
             for used in found[1].split(|c: char| !c.is_alphanumeric()) {
                 assert!(!LAYERS[..index].contains(&used), "{layer} uses {used}");

@@ -5,6 +5,7 @@
 //! network, the disk or a clock.
 
 pub mod codec;
+mod custom;
 pub mod enums;
 mod error;
 mod field_error;
@@ -19,6 +20,7 @@ pub mod quota;
 pub mod requests;
 pub mod resources;
 
+pub use custom::CustomKind;
 pub use error::Error;
 pub use features;
 pub use field_error::{FieldError, FieldErrorKind};

@@ -26,16 +26,15 @@ const PAGE_SIZE: &str = "500";
 /// Maximum object size accepted from a watch; over twice the largest that the API server stores.
 const MAX_OBJECT_SIZE: usize = 8 << 20;
 
-/// A custom object whose spec is read as an `S`.
+/// A custom object whose spec is read as an `S`, and its status as a `T`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct CustomObject<S> {
-    /// Metadata without owner references, finalizers and managed fields.
+pub struct CustomObject<S, T = Value> {
+    /// Metadata without owner references and managed fields.
     pub metadata: ObjectMeta,
     /// If `fault` is set, only the fields that can be parsed. Such a spec must not grant access.
     pub spec: S,
-    /// The status, unparsed.
-    pub status: Value,
-    /// Why the spec cannot be parsed, with the position. One invalid object does not hide the others.
+    pub status: T,
+    /// Why the spec or the status cannot be parsed, with the position. One invalid object does not hide the others.
     pub fault: Option<String>,
 }
 
@@ -51,6 +50,7 @@ struct PlainMetadata {
     deletion_timestamp: Option<jiff::Timestamp>,
     labels: Option<std::collections::BTreeMap<String, String>>,
     annotations: Option<std::collections::BTreeMap<String, String>>,
+    finalizers: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -59,15 +59,18 @@ struct RawCustomObject<'a> {
     metadata: PlainMetadata,
     #[serde(borrow, default)]
     spec: Option<&'a RawValue>,
-    #[serde(default)]
-    status: Value,
+    #[serde(borrow, default)]
+    status: Option<&'a RawValue>,
 }
 
 fn json_error(error: impl std::fmt::Display) -> codec::Error {
     codec::Error::Json(error.to_string())
 }
 
-fn parse_spec<S: DeserializeOwned + Default>(text: &str) -> (S, Option<String>) {
+fn parse_part<S: DeserializeOwned + Default>(name: &str, part: Option<&RawValue>) -> (S, Option<String>) {
+    let Some(text) = part.map(RawValue::get) else {
+        return Default::default();
+    };
     let error = match serde_json::from_str(text) {
         Ok(spec) => return (spec, None),
         Err(error) => error,
@@ -77,10 +80,10 @@ fn parse_spec<S: DeserializeOwned + Default>(text: &str) -> (S, Option<String>) 
     let value = serde_json::from_str(text).unwrap_or_default();
     let readable = salvage::json(&value, &|part| parse(part).is_some());
     let spec = readable.as_ref().and_then(parse).unwrap_or_default();
-    (spec, Some(format!("spec: {error}")))
+    (spec, Some(format!("{name}: {error}")))
 }
 
-impl<S: DeserializeOwned + Default> CustomObject<S> {
+impl<S: DeserializeOwned + Default, T: DeserializeOwned + Default> CustomObject<S, T> {
     /// Parses an object from JSON.
     ///
     /// # Errors
@@ -88,7 +91,8 @@ impl<S: DeserializeOwned + Default> CustomObject<S> {
     /// If the JSON is not an object.
     pub fn read(json: &[u8]) -> std::result::Result<Self, codec::Error> {
         let RawCustomObject { metadata, spec, status } = serde_json::from_slice(json).map_err(json_error)?;
-        let (spec, fault) = spec.map_or_else(Default::default, |spec| parse_spec(spec.get()));
+        let (spec, fault) = parse_part("spec", spec);
+        let (status, status_fault) = parse_part("status", status);
         let metadata = ObjectMeta {
             name: metadata.name,
             namespace: metadata.namespace,
@@ -99,18 +103,27 @@ impl<S: DeserializeOwned + Default> CustomObject<S> {
             deletion_timestamp: metadata.deletion_timestamp.map(Time),
             labels: metadata.labels,
             annotations: metadata.annotations,
+            finalizers: metadata.finalizers,
             ..ObjectMeta::default()
         };
         Ok(Self {
             metadata,
             spec,
             status,
-            fault,
+            fault: fault.or(status_fault),
         })
     }
 }
 
-impl<S> CustomObject<S> {
+impl<S, T> CustomObject<S, T> {
+    pub fn name(&self) -> &str {
+        self.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    pub fn annotation(&self, key: &str) -> Option<&str> {
+        self.metadata.annotations.as_ref()?.get(key).map(String::as_str)
+    }
+
     pub fn key(&self) -> ObjectKey {
         ObjectKey::new(
             self.metadata.namespace.clone().unwrap_or_default(),
@@ -119,14 +132,22 @@ impl<S> CustomObject<S> {
     }
 }
 
-impl<S: DeserializeOwned + Default + Send + Sync + 'static> Informer<CustomObject<S>> {
+pub(crate) fn resource_message(resource: &GroupVersionResource) -> pb::Resource {
+    pb::Resource {
+        group: resource.group.to_string(),
+        version: resource.version.to_string(),
+        resource: resource.resource.to_string(),
+    }
+}
+
+impl<S, T> Informer<CustomObject<S, T>>
+where
+    S: DeserializeOwned + Default + Send + Sync + 'static,
+    T: DeserializeOwned + Default + Send + Sync + 'static,
+{
     /// Watches a custom resource. While its CRD is missing, the cache is empty.
     pub fn custom(client: &Client, resource: &GroupVersionResource, params: &ListParams) -> Self {
-        let resource = pb::Resource {
-            group: resource.group.to_string(),
-            version: resource.version.to_string(),
-            resource: resource.resource.to_string(),
-        };
+        let resource = resource_message(resource);
         let reading = ObjectDecoder {
             decode: CustomObject::read,
             meta: |object| &object.metadata,

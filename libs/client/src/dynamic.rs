@@ -48,11 +48,7 @@ impl Client {
 
 impl DynamicApi {
     pub(crate) fn new(client: Client, resource: &api::GroupVersionResource) -> Self {
-        let resource = pb::Resource {
-            group: resource.group.to_string(),
-            version: resource.version.to_string(),
-            resource: resource.resource.to_string(),
-        };
+        let resource = crate::custom::resource_message(resource);
         Self { client, resource }
     }
 

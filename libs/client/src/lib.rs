@@ -5,6 +5,7 @@
 mod calls;
 mod connection;
 mod custom;
+mod custom_api;
 mod dynamic;
 mod error;
 pub mod events;
@@ -25,6 +26,7 @@ pub mod write_log;
 
 pub use connection::{Client, Config};
 pub use custom::CustomObject;
+pub use custom_api::{CustomApi, TypedObject, new_object};
 pub use dynamic::{DynamicApi, PartialObject};
 pub use error::{Error, Result};
 pub use events::{EventRecorder, EventType};

@@ -13,7 +13,7 @@ use crate::{Channel, Client, Error, Result};
 
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 pub(crate) const JSON: &str = "application/json";
-const MERGE: &str = "application/merge-patch+json";
+pub(crate) const MERGE: &str = "application/merge-patch+json";
 
 /// The segments of a resource path; empty ones are omitted.
 #[derive(Clone, Copy, Debug, Default)]
@@ -147,7 +147,7 @@ impl Client {
         response.map(drop)
     }
 
-    async fn send<T: DeserializeOwned>(
+    pub(crate) async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &ResourcePath<'_>,

@@ -23,6 +23,16 @@ pub fn ready(shutdown: &Shutdown) {
     }
 }
 
+/// Like [`ready`], for a unit without `WatchdogSec=`, because it also starts releases that do not ping the watchdog.
+pub fn ready_with_watchdog(shutdown: &Shutdown, timeout_seconds: u32) {
+    if std::env::var_os("NOTIFY_SOCKET").is_some() && watchdog_period().is_none() {
+        send(&[NotifyState::WatchdogUsec(timeout_seconds.saturating_mul(1_000_000))]);
+        let period = Duration::from_secs(timeout_seconds.into()) / 2;
+        crate::spawn(feed_watchdog(period, shutdown.clone()));
+    }
+    ready(shutdown);
+}
+
 /// Sends `STOPPING=1`.
 pub(crate) fn stopping() {
     send(&[NotifyState::Stopping]);

@@ -5,20 +5,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::config_sealed::LostPart;
-use keelson_core::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
-use keelson_core::cluster::lease::RolloutLease;
-use keelson_core::cluster::rollout::Rollout;
-use keelson_core::cluster::workloads::WorkloadsFlag;
-use keelson_core::cluster::{config_objects, nodes};
-use keelson_core::config::file::{self, ConfigFile};
-use keelson_core::config::{ClusterConfig, adopt, diff, schema};
-use keelson_core::node::host_state::HostState;
-use keelson_core::node::install::CONFIG_DIR;
-use keelson_core::node::node_list::sync_node_list;
-use keelson_core::node::{NodeList, agent, containerd, files, renewal};
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::config_sealed::LostPart;
+use keelson_host::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
+use keelson_host::cluster::lease::RolloutLease;
+use keelson_host::cluster::rollout::Rollout;
+use keelson_host::cluster::workloads::WorkloadsFlag;
+use keelson_host::cluster::{config_objects, nodes};
+use keelson_host::config::file::{self, ConfigFile};
+use keelson_host::config::{ClusterConfig, adopt, diff, schema};
+use keelson_host::node::host_state::HostState;
+use keelson_host::node::install::CONFIG_DIR;
+use keelson_host::node::node_list::sync_node_list;
+use keelson_host::node::{NodeList, agent, containerd, files, renewal};
+use keelson_host::system::{block_on, output};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
@@ -99,7 +99,7 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         ConfigCommand::Enable => agent::enable()?,
         ConfigCommand::Containerd => {
             let registries = files::applied()?.unwrap_or_default().config.registries;
-            keelson_core::node::this_node().context("this host is not part of a cluster")?;
+            keelson_host::node::this_node().context("this host is not part of a cluster")?;
             block_on(containerd::update(files::host_environment().cgroup_driver, &registries))??;
             output::line("containerd's configuration is up to date");
         }
@@ -288,7 +288,7 @@ impl Cluster {
         let stored = &self.current;
         let reports = block_on(NodeReport::list(&self.api))??.into_iter();
         let mut overrides = BTreeMap::from_iter(reports.map(|(name, report)| (format!("on {name}"), report.overrides)));
-        if let Some(node) = keelson_core::node::this_node() {
+        if let Some(node) = keelson_host::node::this_node() {
             let mut lines = files::overrides(&node, &local_revision()?.config)?;
             lines.extend(backup::own_settings().map(|flags| format!("backup: set by `keelson backup enable{flags}`")));
             lines.extend(manifests::has_own_files().then(|| format!("manifests: added by {}", manifests::FOLDER)));

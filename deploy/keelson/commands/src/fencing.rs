@@ -3,13 +3,13 @@
 mod power_test;
 
 use anyhow::{Result, ensure};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::fencing::plan::{Step, WaitReason};
-use keelson_core::cluster::fencing::{FencingState, leftovers};
-use keelson_core::cluster::nodes;
-use keelson_core::node::{fence_devices, fencing, services};
-use keelson_core::system::fence_agent::{FenceDevice, Power};
-use keelson_core::system::{block_on, output, report};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::fencing::plan::{Step, WaitReason};
+use keelson_host::cluster::fencing::{FencingState, leftovers};
+use keelson_host::cluster::nodes;
+use keelson_host::node::{fence_devices, fencing, services};
+use keelson_host::system::fence_agent::{FenceDevice, Power};
+use keelson_host::system::{block_on, output, report};
 
 use super::setup::load_node_list;
 

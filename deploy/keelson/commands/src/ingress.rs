@@ -8,10 +8,10 @@ use api::Object as _;
 use api::core::v1::{ConfigMap, Secret};
 use api::networking::v1::Ingress;
 use hostnames::{HoldContext, HostClaim, HostLedger, HostOwners, HostPolicy, OwnershipTracker};
-use keelson_core::cluster::api::{ApiClient, is_not_found};
-use keelson_core::cluster::kubeconfig::KubeconfigFlags;
-use keelson_core::system::block_on;
-use keelson_core::system::output;
+use keelson_host::cluster::api::{ApiClient, is_not_found};
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
+use keelson_host::system::block_on;
+use keelson_host::system::output;
 use nginx::check::{self, Finding, Verdict};
 use serde_json::Value;
 
@@ -241,7 +241,7 @@ fn report(all: &[Value], related: &[Value]) -> (String, usize) {
         let listed = findings
             .iter()
             .map(|(verdict, message)| serde_json::json!({"verdict": format!("{verdict:?}"), "message": message}));
-        keelson_core::system::report::push(
+        keelson_host::system::report::push(
             "objects",
             serde_json::json!({
                 "kind": object["kind"],

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::config_objects;
-use keelson_core::cluster::config_store::{self, Revision, StoredConfig};
-use keelson_core::cluster::rollout::retry;
-use keelson_core::config::file::{self, ConfigFile};
-use keelson_core::config::{ClusterConfig, Profile, diff};
-use keelson_core::node::{files, host_state, this_node, token_join};
-use keelson_core::system::{host, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::config_objects;
+use keelson_host::cluster::config_store::{self, Revision, StoredConfig};
+use keelson_host::cluster::rollout::retry;
+use keelson_host::config::file::{self, ConfigFile};
+use keelson_host::config::{ClusterConfig, Profile, diff};
+use keelson_host::node::{files, host_state, this_node, token_join};
+use keelson_host::system::{host, output};
 use serde_json::json;
 
 use super::config;
@@ -78,7 +78,7 @@ impl ConfigFlags {
 
     /// The part of `keelson preflight` that depends on the configuration.
     pub fn check_networks(&self) -> Result<()> {
-        keelson_core::node::overlap::check(&self.load(None, false)?, None)
+        keelson_host::node::overlap::check(&self.load(None, false)?, None)
     }
 
     /// The revision to install, and its configuration with the sealed keys that remain to be stored. `None` leaves a

@@ -1,6 +1,6 @@
 //! Keelson does not ship kubectl.
 
-use keelson_core::system::{host, output};
+use keelson_host::system::{host, output};
 
 pub fn suggest_if_missing() {
     if host::find_program("kubectl").is_none() {

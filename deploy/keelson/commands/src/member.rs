@@ -6,7 +6,7 @@ mod set_aside;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
-use keelson_core::system::{block_on, output, report};
+use keelson_host::system::{block_on, output, report};
 use proto::raft as pb;
 
 pub(crate) use servers::MemberState;

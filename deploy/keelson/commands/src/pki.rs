@@ -6,12 +6,12 @@ use std::str::FromStr;
 
 use anyhow::{Result, ensure};
 use ipnet::IpNet;
-use keelson_core::node;
-use keelson_core::pki::node_name;
-use keelson_core::pki::{
+use keelson_host::node;
+use keelson_host::pki::node_name;
+use keelson_host::pki::{
     CertificateInfo, IssueOutcome, PkiCluster, PkiNode, ensure_cluster, first_address, list, renew,
 };
-use keelson_core::system::output;
+use keelson_host::system::output;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -102,7 +102,7 @@ pub fn run(command: PkiCommand) -> Result<()> {
                 nodes: to_nodes(control_planes, true).chain(to_nodes(nodes, false)).collect(),
                 other_servers: Vec::new(),
                 virtual_address: None,
-                api_names: keelson_core::pki::ApiNames {
+                api_names: keelson_host::pki::ApiNames {
                     domain: cluster_domain,
                     kubernetes_address: first_address(service_cluster_ip_range),
                     extra: Vec::new(),
@@ -180,7 +180,7 @@ fn show(file: &str, certificate: &CertificateInfo, now: OffsetDateTime) {
         output::line(format_args!("  serves {}", names.join(" ")));
     }
     let until = certificate.not_after.format(&Rfc3339).unwrap_or_default();
-    keelson_core::system::report::push(
+    keelson_host::system::report::push(
         "certificates",
         serde_json::json!({"file": file, "user": certificate.common_name, "names": names, "expires": until}),
     );

@@ -4,20 +4,20 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::ca_rotation::published_ca_bundle;
-use keelson_core::cluster::config_store::StoredConfig;
-use keelson_core::cluster::drain;
-use keelson_core::cluster::kubeconfig::KubeconfigFlags;
-use keelson_core::cluster::lease::RolloutLease;
-use keelson_core::cluster::nodes::{self, ClusterNode};
-use keelson_core::cluster::reboot_mark::{CurrentReboot, RebootMark, RebootRun};
-use keelson_core::cluster::rollout::retry;
-use keelson_core::cluster::workloads::{self, ReadyReplicas};
 use keelson_core::fleet::remote::Remote;
 use keelson_core::fleet::{SkipFlag, in_parallel};
-use keelson_core::system::block_on;
-use keelson_core::system::output::{self, Progress};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::ca_rotation::published_ca_bundle;
+use keelson_host::cluster::config_store::StoredConfig;
+use keelson_host::cluster::drain;
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
+use keelson_host::cluster::lease::RolloutLease;
+use keelson_host::cluster::nodes::{self, ClusterNode};
+use keelson_host::cluster::reboot_mark::{CurrentReboot, RebootMark, RebootRun};
+use keelson_host::cluster::rollout::retry;
+use keelson_host::cluster::workloads::{self, ReadyReplicas};
+use keelson_host::system::block_on;
+use keelson_host::system::output::{self, Progress};
 use serde_json::Value;
 
 /// Debian and Ubuntu create the first file, and SUSE the second.
@@ -33,7 +33,7 @@ const API_TIMEOUT: Duration = Duration::from_secs(60);
 #[command(group = clap::ArgGroup::new("selection").required(true))]
 pub struct RebootArguments {
     /// Names of the nodes.
-    #[arg(value_name = "NAME", group = "selection", value_parser = keelson_core::pki::node_name)]
+    #[arg(value_name = "NAME", group = "selection", value_parser = keelson_host::pki::node_name)]
     nodes: Vec<String>,
     /// Reboot every node, or the rest of an interrupted run.
     #[arg(long, group = "selection")]

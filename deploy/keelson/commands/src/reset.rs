@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use client::kubeconfig;
-use keelson_core::node::host_state::{HostState, MIGRATION_DIR, MIGRATION_DROP_IN, STORE_DIR};
-use keelson_core::node::install::{CONFIG_DIR, UNITS};
-use keelson_core::node::{CLUSTER_DIR, agent, containerd, files, rehearsal, rehearsal_volumes};
-use keelson_core::pki;
-use keelson_core::system::cgroup::CgroupHierarchies;
-use keelson_core::system::containerd_config::PAUSE_IMAGE;
-use keelson_core::system::{block_on, host, output, runtime};
+use keelson_host::node::host_state::{HostState, MIGRATION_DIR, MIGRATION_DROP_IN, STORE_DIR};
+use keelson_host::node::install::{CONFIG_DIR, UNITS};
+use keelson_host::node::{CLUSTER_DIR, agent, containerd, files, rehearsal, rehearsal_volumes};
+use keelson_host::pki;
+use keelson_host::system::cgroup::CgroupHierarchies;
+use keelson_host::system::containerd_config::PAUSE_IMAGE;
+use keelson_host::system::{block_on, host, output, runtime};
 
 use super::member::MembershipClient;
 pub use wipe::wipe;
@@ -41,11 +41,11 @@ const OWNED_PATHS: [&str; 34] = [
     "/var/lib/systemd/timers/stamp-keelson-backup.timer",
     "/var/lib/systemd/timers/stamp-keelson-renew.timer",
     "/etc/containerd/config.toml.before-registries",
-    keelson_core::node::library_updates::NEEDRESTART_FILE,
+    keelson_host::node::library_updates::NEEDRESTART_FILE,
     super::manifests::PAUSED_FILE,
     files::LAST_REVISION_FILE,
     files::STATE_DIR,
-    keelson_core::config::render::GENERATED_DIR,
+    keelson_host::config::render::GENERATED_DIR,
     "/etc/systemd/system/keelson-config.service",
     "/var/lib/keelson/apply",
     "/var/lib/keelson/fencing",
@@ -183,7 +183,7 @@ fn confirm_end_of_rehearsal(arguments: &ResetArguments) -> Result<()> {
 /// What only a member of a live cluster does before its files are deleted.
 fn confirm_and_leave(found: &HostState, arguments: &ResetArguments) -> Result<()> {
     let name = found.machine.as_ref().map(|machine| machine.name.as_str());
-    keelson_core::node::node_volumes::print_local(name, Path::new(VOLUMES_DIR));
+    keelson_host::node::node_volumes::print_local(name, Path::new(VOLUMES_DIR));
     if !arguments.yes {
         confirm(found)?;
     }
@@ -312,7 +312,7 @@ fn stop_units() -> Result<()> {
     let daemons = [agent::UNIT.to_owned()].into_iter().chain(daemons);
     let others = [super::backup::SERVICE, "keelson-manifests.path"].map(String::from);
     let units = Vec::from_iter(daemons.chain(timers).chain(others));
-    keelson_core::node::units::disable(&Vec::from_iter(units.iter().map(String::as_str)))
+    keelson_host::node::units::disable(&Vec::from_iter(units.iter().map(String::as_str)))
 }
 
 fn remove_pods() -> Result<()> {

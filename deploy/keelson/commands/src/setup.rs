@@ -5,21 +5,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use keelson_core::cluster::token::JoinToken;
-use keelson_core::cluster::{nodes, removal};
-use keelson_core::node::bundle::{JoinBundle, NodeDescription};
-use keelson_core::node::host_state::{HostState, InitMode};
-use keelson_core::node::maintenance::{self, Urgency};
-use keelson_core::node::node_list::NodeList;
-use keelson_core::node::node_list::{sync_node_list, sync_node_list_or_warn};
-use keelson_core::node::token_join::JoiningNode;
-use keelson_core::node::units::PausedUnit;
-use keelson_core::node::{
+use keelson_host::cluster::token::JoinToken;
+use keelson_host::cluster::{nodes, removal};
+use keelson_host::node::bundle::{JoinBundle, NodeDescription};
+use keelson_host::node::host_state::{HostState, InitMode};
+use keelson_host::node::maintenance::{self, Urgency};
+use keelson_host::node::node_list::NodeList;
+use keelson_host::node::node_list::{sync_node_list, sync_node_list_or_warn};
+use keelson_host::node::token_join::JoiningNode;
+use keelson_host::node::units::PausedUnit;
+use keelson_host::node::{
     CLUSTER_DIR, agent, bootstrap, files, gateway, install, node_volumes, overlap, preflight, renewal, units,
 };
-use keelson_core::pki::node_name;
-use keelson_core::system::block_on;
-use keelson_core::system::output;
+use keelson_host::pki::node_name;
+use keelson_host::system::block_on;
+use keelson_host::system::output;
 use time::OffsetDateTime;
 
 use super::backup::{configured, record};
@@ -394,7 +394,7 @@ pub(crate) fn renew(directory: Option<&Path>) -> Result<bool> {
     if let (true, None, Some(machine)) = (node_list.is_empty(), directory, found.machine) {
         if !found.has_authority {
             block_on(renewal::renew_node())??;
-            keelson_core::node::api_servers::update(&machine)?;
+            keelson_host::node::api_servers::update(&machine)?;
             output::line("renewed this node's certificates; its daemons reload them automatically");
             return Ok(true);
         }

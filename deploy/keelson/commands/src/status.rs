@@ -6,18 +6,18 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use diagnosis::{Check, Health, Problem, Report, Scope};
 use jiff::Timestamp;
-use keelson_core::cluster::config_store::StoredConfig;
-use keelson_core::cluster::lease;
-use keelson_core::cluster::nodes::{self, ClusterNode};
-use keelson_core::cluster::reboot_mark::{RebootMark, RebootRun};
-use keelson_core::node::bundle::NodeDescription;
-use keelson_core::node::containerd_registries::{self, RegistryProblem};
-use keelson_core::node::gateway::{self, GATEWAY};
-use keelson_core::node::host_state::HostState;
-use keelson_core::node::install::CONFIG_DIR;
-use keelson_core::node::node_list::NodeList;
-use keelson_core::node::{CLUSTER_DIR, files, library_updates, preflight, units, unused_volumes};
-use keelson_core::system::{block_on, host, output, report, unit_properties};
+use keelson_host::cluster::config_store::StoredConfig;
+use keelson_host::cluster::lease;
+use keelson_host::cluster::nodes::{self, ClusterNode};
+use keelson_host::cluster::reboot_mark::{RebootMark, RebootRun};
+use keelson_host::node::bundle::NodeDescription;
+use keelson_host::node::containerd_registries::{self, RegistryProblem};
+use keelson_host::node::gateway::{self, GATEWAY};
+use keelson_host::node::host_state::HostState;
+use keelson_host::node::install::CONFIG_DIR;
+use keelson_host::node::node_list::NodeList;
+use keelson_host::node::{CLUSTER_DIR, files, library_updates, preflight, units, unused_volumes};
+use keelson_host::system::{block_on, host, output, report, unit_properties};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
@@ -56,7 +56,7 @@ pub fn status(report_migration: fn() -> usize) -> Result<()> {
     report_version();
     let host = HostState::read(Path::new("/"));
     ensure!(
-        keelson_core::node::rehearsal::report_status() == 0,
+        keelson_host::node::rehearsal::report_status() == 0,
         "found 1 problem(s), see above"
     );
     let Some(machine) = host.machine else {
@@ -71,7 +71,7 @@ pub fn status(report_migration: fn() -> usize) -> Result<()> {
         return Ok(());
     };
     let mut problem_count = report_units(&machine);
-    problem_count += block_on(keelson_core::node::api_servers::report_status())?;
+    problem_count += block_on(keelson_host::node::api_servers::report_status())?;
     if machine.raft_id.is_some() {
         let mut node_list = NodeList::load(Path::new(CLUSTER_DIR))?;
         if node_list.is_empty() {
@@ -85,7 +85,7 @@ pub fn status(report_migration: fn() -> usize) -> Result<()> {
         }
         problem_count += super::manifests::report_status();
     }
-    problem_count += keelson_core::node::agent::report_status();
+    problem_count += keelson_host::node::agent::report_status();
     problem_count += report_migration();
     problem_count += report_certificates(OffsetDateTime::now_utc())?;
     let mut warnings = preflight::warnings(machine.raft_id.is_some())?;
@@ -509,7 +509,7 @@ async fn report_nodes(node_list: &NodeList, cluster_nodes: &[ClusterNode]) -> us
 
 /// Reports this node's next certificate to expire.
 fn report_certificates(now: OffsetDateTime) -> Result<usize> {
-    let all = keelson_core::node::renewal::own_certificates(&Path::new(CONFIG_DIR).join("pki"))?;
+    let all = keelson_host::node::renewal::own_certificates(&Path::new(CONFIG_DIR).join("pki"))?;
     let Some((path, first)) = all.iter().min_by_key(|(_, certificate)| certificate.not_after) else {
         return Ok(0);
     };
@@ -517,7 +517,7 @@ fn report_certificates(now: OffsetDateTime) -> Result<usize> {
         (first.not_after - now).whole_days(),
         path.file_name().unwrap_or_default(),
     );
-    let remedy = if keelson_core::node::renewal::lifetime()?.is_late(first.not_after - now) {
+    let remedy = if keelson_host::node::renewal::lifetime()?.is_late(first.not_after - now) {
         "; renew them with `keelson pki renew`"
     } else if units::any_has_stale_credentials() {
         "; a daemon still uses earlier ones, so run `keelson pki renew --due`"

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use keelson_core::cluster::token::JoinToken;
-use keelson_core::cluster::token_secrets;
-use keelson_core::node::host_state::HostState;
-use keelson_core::node::node_list::{NodeList, sync_node_list_or_warn};
-use keelson_core::node::{CLUSTER_DIR, install};
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::token::JoinToken;
+use keelson_host::cluster::token_secrets;
+use keelson_host::node::host_state::HostState;
+use keelson_host::node::node_list::{NodeList, sync_node_list_or_warn};
+use keelson_host::node::{CLUSTER_DIR, install};
+use keelson_host::system::{block_on, output};
 use time::OffsetDateTime;
 
 /// Default token lifetimes. A control plane token is shorter-lived because it gives access to the cluster's keys.
@@ -69,7 +69,7 @@ pub fn token(command: &TokenCommand) -> Result<()> {
                 } else {
                     "nodes"
                 };
-                keelson_core::system::report::push(
+                keelson_host::system::report::push(
                     "tokens",
                     serde_json::json!({"id": invitation.id, "controlPlane": invitation.control_plane, "expires": invitation.end}),
                 );
@@ -110,7 +110,7 @@ fn create(node_list: &NodeList, control_plane: bool, ttl: Option<Duration>) -> R
     let server = node_list.server()?;
     let role = if control_plane { " --control-plane" } else { "" };
     let fingerprint = node_list.fingerprint()?;
-    keelson_core::system::report::set(
+    keelson_host::system::report::set(
         "join",
         serde_json::json!({"server": server, "token": token.to_string(), "ca": fingerprint}),
     );

@@ -11,12 +11,12 @@ use anyhow::{Context, Result, bail, ensure};
 use diagnosis::Json;
 use hyper::http::uri::Authority;
 use jiff::Timestamp;
-use keelson_core::cluster::api::{ApiClient, is_already_exists, percent_encode};
-use keelson_core::cluster::ca_rotation;
-use keelson_core::cluster::config_store::StoredConfig;
-use keelson_core::cluster::kubeconfig::KubeconfigFlags;
-use keelson_core::pki;
-use keelson_core::system::{block_on, output, report};
+use keelson_host::cluster::api::{ApiClient, is_already_exists, percent_encode};
+use keelson_host::cluster::ca_rotation;
+use keelson_host::cluster::config_store::StoredConfig;
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
+use keelson_host::pki;
+use keelson_host::system::{block_on, output, report};
 use serde_json::{Value, json};
 
 const NAMESPACE: &str = "keelson-users";

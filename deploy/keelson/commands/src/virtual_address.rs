@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use keelson_core::cluster::load_balancing;
-use keelson_core::node::maintenance::{self, Urgency};
-use keelson_core::node::node_list::{NodeList, sync_node_list_or_warn};
-use keelson_core::node::{files, install, units};
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::load_balancing;
+use keelson_host::node::maintenance::{self, Urgency};
+use keelson_host::node::node_list::{NodeList, sync_node_list_or_warn};
+use keelson_host::node::{files, install, units};
+use keelson_host::system::{block_on, output};
 use tokio::time::Instant;
 
 /// How long to wait for a node to take over the new address.

@@ -8,9 +8,9 @@ mod request;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use diagnosis::Json;
-use keelson_core::cluster::api::{ApiClient, advise_if_unreachable, status_code};
-use keelson_core::cluster::kubeconfig::KubeconfigFlags;
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::{ApiClient, advise_if_unreachable, status_code};
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
+use keelson_host::system::{block_on, output};
 use serde_json::Value;
 
 use kinds::ApiKind;

@@ -1,11 +1,4 @@
-//! What the commands of `keelson` share. Nothing here depends on a command.
-//!
-//! Each layer uses only those after it: [`fleet`], [`node`], [`cluster`], [`release`], [`config`], [`pki`], [`system`].
+//! How `keelson` reaches hosts over SSH ([`fleet`]), and the releases that it installs on them ([`release`]).
 
-pub mod cluster;
-pub mod config;
 pub mod fleet;
-pub mod node;
-pub mod pki;
 pub mod release;
-pub mod system;

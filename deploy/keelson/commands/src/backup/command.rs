@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
-use keelson_core::node::rehearsal;
-use keelson_core::system::output;
+use keelson_host::node::rehearsal;
+use keelson_host::system::output;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -169,9 +169,9 @@ fn describe(contents: &BackupContents) -> Vec<String> {
         None => "none (API objects only)".to_owned(),
     };
     let store = &contents.store;
-    keelson_core::system::report::set("taken", taken_at(contents));
-    keelson_core::system::report::set("revision", store.head.revision);
-    keelson_core::system::report::set("objects", &store.kinds);
+    keelson_host::system::report::set("taken", taken_at(contents));
+    keelson_host::system::report::set("revision", store.head.revision);
+    keelson_host::system::report::set("objects", &store.kinds);
     let mut lines = vec![
         format!("taken     {}", taken_at(contents)),
         format!("version   {}", store.head.version),

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::{nodes, volume_backups};
-use keelson_core::config::ClusterConfig;
-use keelson_core::config::backup::BackupSettings;
-use keelson_core::node::{rehearsal, services};
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::{nodes, volume_backups};
+use keelson_host::config::ClusterConfig;
+use keelson_host::config::backup::BackupSettings;
+use keelson_host::node::{rehearsal, services};
+use keelson_host::system::{block_on, output};
 
 use super::passphrase::Passphrase;
 use super::record::{self, BackupRecord};

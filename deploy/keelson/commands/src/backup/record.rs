@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 pub use diagnosis::BackupRecord;
-use keelson_core::cluster::api::{self, ApiClient};
+use keelson_host::cluster::api::{self, ApiClient};
 use serde_json::json;
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
@@ -11,7 +11,7 @@ const CONFIG_MAP_NAME: &str = "keelson-backups";
 
 /// On the backup node, adds what the service could not record, such as being killed.
 pub fn with_unit_state(mut record: BackupRecord) -> BackupRecord {
-    if record.problem.is_none() && keelson_core::node::this_node().is_some_and(|node| node.name == record.machine) {
+    if record.problem.is_none() && keelson_host::node::this_node().is_some_and(|node| node.name == record.machine) {
         record.problem = super::schedule::unit_problem().map(str::to_owned);
     }
     record

@@ -1,21 +1,21 @@
 //! `keelson restore --rehearse`: what differs from a real restore.
 //!
-//! [`keelson_core::node::rehearsal`] keeps the copy away from the network. This module makes the copy usable there, as a
+//! [`keelson_host::node::rehearsal`] keeps the copy away from the network. This module makes the copy usable there, as a
 //! cluster of one node with a backup location of its own.
 
 use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::config_store::{Revision, StoredConfig};
-use keelson_core::cluster::{config_objects, nodes, volume_backups};
-use keelson_core::config::ClusterConfig;
-use keelson_core::node::bundle::{JoinBundle, NodeDescription};
-use keelson_core::node::{
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::config_store::{Revision, StoredConfig};
+use keelson_host::cluster::{config_objects, nodes, volume_backups};
+use keelson_host::config::ClusterConfig;
+use keelson_host::node::bundle::{JoinBundle, NodeDescription};
+use keelson_host::node::{
     ADMIN_KUBECONFIG, CLUSTER_DIR, NodeList, agent, bootstrap, files, preflight, rehearsal, rehearsal_volumes, units,
 };
-use keelson_core::system::{block_on, host, output};
+use keelson_host::system::{block_on, host, output};
 use serde_json::json;
 use volume_backup::Destination;
 
@@ -41,7 +41,7 @@ pub(super) struct RehearsalArguments {
 pub(super) fn check_spare_host(has_cluster: bool) -> Result<()> {
     const REMEDY: &str = "rehearse on a spare host";
     ensure!(
-        !has_cluster && keelson_core::node::this_node().is_none(),
+        !has_cluster && keelson_host::node::this_node().is_none(),
         "this host has a cluster's keys or data; {REMEDY}"
     );
     if let Some(path) = reset::find_data_at_risk(Path::new("/"))? {

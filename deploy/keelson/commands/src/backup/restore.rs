@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use keelson_core::node::bundle::NodeDescription;
-use keelson_core::node::host_state::{self, RESTORE_FILE, STORE_DIR};
-use keelson_core::node::node_list::{VIRTUAL_ADDRESS_FILE, api_server_address};
-use keelson_core::node::units::PausedUnit;
-use keelson_core::node::{self, NodeList, STORE_PARTS, rehearsal};
-use keelson_core::pki;
-use keelson_core::system::{host, output};
+use keelson_host::node::bundle::NodeDescription;
+use keelson_host::node::host_state::{self, RESTORE_FILE, STORE_DIR};
+use keelson_host::node::node_list::{VIRTUAL_ADDRESS_FILE, api_server_address};
+use keelson_host::node::units::PausedUnit;
+use keelson_host::node::{self, NodeList, STORE_PARTS, rehearsal};
+use keelson_host::pki;
+use keelson_host::system::{host, output};
 use prost::Message;
 use time::OffsetDateTime;
 
@@ -465,7 +465,7 @@ fn run_init(name: &str, address: IpAddr) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use keelson_core::node::host_state::move_store_aside;
+    use keelson_host::node::host_state::move_store_aside;
 
     use super::*;
 

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
-use keelson_core::config::arguments;
-use keelson_core::node;
-use keelson_core::node::services::{BACKUP_TIMER, BACKUP_TIMER_MARK};
-use keelson_core::pki;
-use keelson_core::system::{block_on, host, output};
+use keelson_host::config::arguments;
+use keelson_host::node;
+use keelson_host::node::services::{BACKUP_TIMER, BACKUP_TIMER_MARK};
+use keelson_host::pki;
+use keelson_host::system::{block_on, host, output};
 
 use super::passphrase::Passphrase;
 use super::record::{self, BackupRecord};

@@ -7,9 +7,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::config::ClusterConfig;
-use keelson_core::config::backup::S3Url;
-use keelson_core::system::output::{self, Progress};
+use keelson_host::config::ClusterConfig;
+use keelson_host::config::backup::S3Url;
+use keelson_host::system::output::{self, Progress};
 use tempfile::NamedTempFile;
 use volume_backup::{Destination, RepositoryPath};
 

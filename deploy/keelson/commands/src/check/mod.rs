@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use diagnosis::Json;
-use keelson_core::cluster::api::{ApiClient, advise_if_unreachable};
-use keelson_core::cluster::config_store::StoredConfig;
-use keelson_core::cluster::kubeconfig::KubeconfigFlags;
-use keelson_core::config::ClusterConfig;
-use keelson_core::system::block_on;
+use keelson_host::cluster::api::{ApiClient, advise_if_unreachable};
+use keelson_host::cluster::config_store::StoredConfig;
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
+use keelson_host::config::ClusterConfig;
+use keelson_host::system::block_on;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -3,8 +3,8 @@
 use anyhow::{Result, ensure};
 use diagnosis::Json;
 use jiff::{SignedDuration, Timestamp};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::system::output;
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::system::output;
 use serde_json::{Value, json};
 
 use super::results::{Check, Verdict};

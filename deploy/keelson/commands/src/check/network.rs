@@ -156,7 +156,7 @@ async fn create_ingress(run: &CheckRun<'_>, host: &str) -> Result<Ingress> {
     let ingress = json!({"metadata": {"name": NAME}, "spec": {"ingressClassName": class.name(), "rules": [rule]}});
     let created = run.api.create(&run.path(NETWORKING, "ingresses"), &ingress).await;
     created.context("cannot create an Ingress")?;
-    let nodes = keelson_core::cluster::nodes::parse_nodes(&json!({"items": run.nodes}), &Value::Null);
+    let nodes = keelson_host::cluster::nodes::parse_nodes(&json!({"items": run.nodes}), &Value::Null);
     Ok(Ingress::Created(
         nodes.into_iter().map(|node| (node.name, node.address)).collect(),
     ))

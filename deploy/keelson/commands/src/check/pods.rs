@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use check_pod::{Outcome, Probe, Task};
 use diagnosis::Json;
 use futures_util::{StreamExt, stream};
-use keelson_core::cluster::exec;
+use keelson_host::cluster::exec;
 use serde_json::{Value, json};
 
 use super::namespace::MAX_RUN_TIME;
@@ -225,7 +225,7 @@ pub async fn check_exec<'a>(run: &CheckRun<'_>, pods: &'a [CheckPod]) -> Vec<&'a
 }
 
 fn kubelet_failure(error: &anyhow::Error) -> Verdict {
-    match keelson_core::cluster::api::status_code(error) {
+    match keelson_host::cluster::api::status_code(error) {
         Some(400..500) => Verdict::failed(error),
         _ => Verdict::failed(format_args!("{error:#}. {KUBELET_ADVICE}")),
     }

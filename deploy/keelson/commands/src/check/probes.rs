@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use check_pod::{Failure, GUARDED_PORT, OPEN_PORT, Outcome, Probe};
-use keelson_core::config::ClusterConfig;
+use keelson_host::config::ClusterConfig;
 
 use super::pods::CheckPod;
 use super::results::{Check, Verdict};

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use keelson_core::system::{output, report};
+use keelson_host::system::{output, report};
 use serde_json::json;
 
 /// Of those that share a message.

@@ -1,11 +1,11 @@
 //! `keelson fencing test`. A power status proves neither that the account may switch the power, nor whose power it is.
 
 use anyhow::{Context, Result, bail, ensure};
-use keelson_core::cluster::drain::is_evictable;
-use keelson_core::cluster::{nodes, workloads};
-use keelson_core::node::{fencing, this_node};
-use keelson_core::system::fence_agent::{self, FenceDevice, Power};
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::drain::is_evictable;
+use keelson_host::cluster::{nodes, workloads};
+use keelson_host::node::{fencing, this_node};
+use keelson_host::system::fence_agent::{self, FenceDevice, Power};
+use keelson_host::system::{block_on, output};
 
 use crate::setup::load_node_list;
 
@@ -102,7 +102,11 @@ mod tests {
     /// A device whose power is the text of `file`.
     fn file_device(file: &std::path::Path) -> FenceDevice {
         FenceDevice {
-            agent: concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fence_file.sh").into(),
+            agent: concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/../../../libs/keelson-host/tests/fence_file.sh"
+            )
+            .into(),
             options: [("file".into(), file.display().to_string())].into(),
             timeout: std::time::Duration::from_secs(600),
         }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use anyhow::{Context, Result};
 use hyper::Method;
-use keelson_core::cluster::api::{ApiClient, JSON, percent_encode};
+use keelson_host::cluster::api::{ApiClient, JSON, percent_encode};
 use serde_json::{Value, json};
 
 use super::plan::ObjectId;

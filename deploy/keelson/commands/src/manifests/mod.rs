@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use keelson_core::config::file::ConfigFile;
-use keelson_core::config::manifest_folder as folder;
-use keelson_core::node::{CLUSTER_DIR, NodeList, files};
-use keelson_core::system::output;
+use keelson_host::config::file::ConfigFile;
+use keelson_host::config::manifest_folder as folder;
+use keelson_host::node::{CLUSTER_DIR, NodeList, files};
+use keelson_host::system::output;
 
 pub use service::enable;
 use state::ManifestState;

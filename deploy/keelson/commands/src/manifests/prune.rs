@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use anyhow::{Context, Result};
-use keelson_core::cluster::api::percent_encode;
-use keelson_core::system::output;
+use keelson_host::cluster::api::percent_encode;
+use keelson_host::system::output;
 use serde_json::Value;
 
 use super::plan::{self, NODES_ANNOTATION, ObjectId, PRUNE_ANNOTATION};

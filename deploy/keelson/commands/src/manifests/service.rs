@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use daemon::backoff::Backoff;
-use keelson_core::config::manifest_folder as folder;
-use keelson_core::node::{files, services};
-use keelson_core::system::{host, output};
+use keelson_host::config::manifest_folder as folder;
+use keelson_host::node::{files, services};
+use keelson_host::system::{host, output};
 
 use super::state::{ManifestState, STATE_FILE};
 use super::sync::{self, PassOptions, PassOutcome};

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-pub(super) use keelson_core::node::services::MANIFESTS_STATE_FILE as STATE_FILE;
+pub(super) use keelson_host::node::services::MANIFESTS_STATE_FILE as STATE_FILE;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{Manifest, ObjectId};
@@ -85,7 +85,7 @@ impl ManifestState {
     pub(super) fn save(&self) -> Result<()> {
         let path = Path::new(STATE_FILE);
         if !self.objects.is_empty() || !self.problems.is_empty() {
-            keelson_core::pki::write_private(path, &serde_json::to_vec(self)?)?;
+            keelson_host::pki::write_private(path, &serde_json::to_vec(self)?)?;
         } else if path.exists() {
             std::fs::remove_file(path).context(STATE_FILE)?;
         }

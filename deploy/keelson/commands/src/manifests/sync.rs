@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
-use keelson_core::cluster::api::{ApiClient, is_not_found};
-use keelson_core::config::manifest_folder as folder;
-use keelson_core::node::services;
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::{ApiClient, is_not_found};
+use keelson_host::config::manifest_folder as folder;
+use keelson_host::node::services;
+use keelson_host::system::{block_on, output};
 use serde_json::Value;
 
 use super::cluster::{ObjectClient, ServedResource};

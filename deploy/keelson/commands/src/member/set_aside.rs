@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use keelson_core::node::host_state::{self, STORE_DIR, STORE_PARTS};
-use keelson_core::node::units::PausedUnit;
-use keelson_core::system::output;
+use keelson_host::node::host_state::{self, STORE_DIR, STORE_PARTS};
+use keelson_host::node::units::PausedUnit;
+use keelson_host::system::output;
 use time::OffsetDateTime;
 
 use crate::backup;

@@ -1,7 +1,7 @@
 //! Removes the shared chains that the CNI plugin portmap leaves behind after its last pod.
 
 use anyhow::Result;
-use keelson_core::system::host;
+use keelson_host::system::host;
 
 /// Keeps them while another container runtime has ports mapped.
 pub fn remove_unused_rules() -> Result<()> {

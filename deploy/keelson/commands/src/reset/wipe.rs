@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::node::host_state::STORE_PARTS;
-use keelson_core::system::host;
+use keelson_host::node::host_state::STORE_PARTS;
+use keelson_host::system::host;
 use nix::mount::{MntFlags, umount2};
 
 /// Belongs to the file system, not to the daemon.

@@ -13,18 +13,18 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use keelson_core::cluster::api::{self, ApiClient};
-use keelson_core::cluster::lease::{HELD_VARIABLE, RolloutLease};
-use keelson_core::cluster::nodes::{self, ClusterNode};
-use keelson_core::cluster::{ca_rotation, token_secrets};
 use keelson_core::fleet::remote::Remote;
-use keelson_core::node::install::CONFIG_DIR;
-use keelson_core::node::node_list::NodeList;
-use keelson_core::node::{CLUSTER_DIR, renewal};
-use keelson_core::pki;
-use keelson_core::pki::rotation::{CaRotation, RotationStage};
-use keelson_core::system::retry::retry_for;
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::{self, ApiClient};
+use keelson_host::cluster::lease::{HELD_VARIABLE, RolloutLease};
+use keelson_host::cluster::nodes::{self, ClusterNode};
+use keelson_host::cluster::{ca_rotation, token_secrets};
+use keelson_host::node::install::CONFIG_DIR;
+use keelson_host::node::node_list::NodeList;
+use keelson_host::node::{CLUSTER_DIR, renewal};
+use keelson_host::pki;
+use keelson_host::pki::rotation::{CaRotation, RotationStage};
+use keelson_host::system::retry::retry_for;
+use keelson_host::system::{block_on, output};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
@@ -62,10 +62,10 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
         !NodeList::load(Path::new(CLUSTER_DIR))?.is_empty(),
         "this host has no node list; run this on a control plane node that created the cluster or joined with a token"
     );
-    keelson_core::node::install::recover_credentials()?;
+    keelson_host::node::install::recover_credentials()?;
     let key = ca_rotation::sealing_key(&Path::new(CONFIG_DIR).join("pki"))?;
     retry_for(CONVERGE_TIMEOUT, connect_to_cluster)?;
-    let lease = RolloutLease::acquire(&keelson_core::node::administrator_client()?, "pki rotate-ca")?;
+    let lease = RolloutLease::acquire(&keelson_host::node::administrator_client()?, "pki rotate-ca")?;
     let mut printed_stage = None;
     loop {
         lease.check()?;
@@ -331,7 +331,7 @@ fn print_summary(change: &CaRotation) {
 fn print_copies_reminder() {
     output::line(format_args!(
         "replace any copies you have made of {}, and of ca.crt and prometheus.* in the same directory",
-        keelson_core::node::ADMIN_KUBECONFIG
+        keelson_host::node::ADMIN_KUBECONFIG
     ));
 }
 

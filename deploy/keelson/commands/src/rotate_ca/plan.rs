@@ -1,6 +1,6 @@
 //! Decides which node to update next, and when to advance to the next stage. No I/O.
 
-use keelson_core::pki::rotation::RotationStage;
+use keelson_host::pki::rotation::RotationStage;
 
 /// The probed state of a node's kubelet and, if it has one, its API server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

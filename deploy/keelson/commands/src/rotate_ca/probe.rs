@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use keelson_core::cluster::api::{self, ApiClient, ApiCredentials};
-use keelson_core::cluster::nodes::ClusterNode;
-use keelson_core::pki::rotation::{CaProbe, CaRotation, PROBE_USER};
+use keelson_host::cluster::api::{self, ApiClient, ApiCredentials};
+use keelson_host::cluster::nodes::ClusterNode;
+use keelson_host::pki::rotation::{CaProbe, CaRotation, PROBE_USER};
 
 use super::plan::{ObservedTrust, ProbedNode};
 

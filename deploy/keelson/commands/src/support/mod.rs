@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use keelson_core::system::output;
+use keelson_host::system::output;
 use time::OffsetDateTime;
 
 use scrub::SecretScrubber;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::node::{self, ADMIN_KUBECONFIG, UNITS};
-use keelson_core::system::output;
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::node::{self, ADMIN_KUBECONFIG, UNITS};
+use keelson_host::system::output;
 
 use super::objects::{LIST_LIMIT, LISTS, redact};
 

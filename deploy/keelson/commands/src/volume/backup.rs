@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::config_store::random_hex;
-use keelson_core::cluster::volume_backups;
-use keelson_core::cluster::workloads::has_condition;
-use keelson_core::system::{block_on, output, report};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::config_store::random_hex;
+use keelson_host::cluster::volume_backups;
+use keelson_host::cluster::workloads::has_condition;
+use keelson_host::system::{block_on, output, report};
 use local_volumes::backup::{BackupPolicy, BackupStatus};
 use local_volumes::restore::RestoreRequest;
 use serde_json::json;

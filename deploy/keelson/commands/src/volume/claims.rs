@@ -3,8 +3,8 @@
 use std::fmt;
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::workloads::claim_names;
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::workloads::claim_names;
 use local_volumes::{JsonAnnotation, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 use volume_backup::RepositoryPath;

@@ -1,7 +1,7 @@
 //! Sizes, ages and progress for people to read.
 
 use jiff::Timestamp;
-use keelson_core::system::output;
+use keelson_host::system::output;
 use local_volumes::Progress;
 
 pub(super) fn size(bytes: u64) -> String {

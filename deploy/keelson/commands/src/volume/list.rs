@@ -3,8 +3,8 @@
 use anyhow::{Result, bail, ensure};
 use diagnosis::{Check, Report, Scope, VolumeSummary};
 use jiff::Timestamp;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::system::{output, report};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::system::{output, report};
 
 use super::format::size;
 use crate::why::problems;

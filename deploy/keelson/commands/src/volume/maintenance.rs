@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use jiff::Timestamp;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::volume_backups::{self, VolumeBackupAccess};
-use keelson_core::config::ClusterConfig;
-use keelson_core::config::volume_backup::Retention;
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::volume_backups::{self, VolumeBackupAccess};
+use keelson_host::config::ClusterConfig;
+use keelson_host::config::volume_backup::Retention;
+use keelson_host::system::{block_on, output};
 use local_volumes::backup::{BackupStatus, Verification};
 use local_volumes::restore::RestoreRequest;
 use serde_json::json;
@@ -120,7 +120,7 @@ impl Maintenance<'_> {
             outcome => outcome.err(),
         };
         match verify::record(self.api, volume, damage.as_ref()) {
-            Err(error) if keelson_core::cluster::api::is_not_found(&error) => (),
+            Err(error) if keelson_host::cluster::api::is_not_found(&error) => (),
             recorded => recorded?,
         }
         if let Some(error) = damage {

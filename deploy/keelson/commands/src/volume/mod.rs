@@ -12,8 +12,8 @@ mod retention;
 mod verify;
 
 use anyhow::Result;
-use keelson_core::cluster::kubeconfig::KubeconfigFlags;
-use keelson_core::system::block_on;
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
+use keelson_host::system::block_on;
 
 pub(crate) use repositories::check_access;
 

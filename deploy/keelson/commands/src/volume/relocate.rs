@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, Result};
 use api::{Object as _, ObjectKey};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::volume_move::{self, ClusterObjects, MoveOptions};
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::volume_move::{self, ClusterObjects, MoveOptions};
+use keelson_host::system::{block_on, output};
 
 use super::claims::ClaimName;
 

@@ -4,11 +4,11 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::volume_backups::{self, VolumeBackupAccess};
-use keelson_core::config::backup::S3Settings;
-use keelson_core::config::{ClusterConfig, HttpProxy};
-use keelson_core::system::{block_on, host, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::volume_backups::{self, VolumeBackupAccess};
+use keelson_host::config::backup::S3Settings;
+use keelson_host::config::{ClusterConfig, HttpProxy};
+use keelson_host::system::{block_on, host, output};
 use tempfile::TempDir;
 use volume_backup::{Destination, RepositoryPath, Restic, ResticError, Snapshot, VolumeDescription};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use keelson_core::config::volume_backup::Retention;
+use keelson_host::config::volume_backup::Retention;
 use volume_backup::Snapshot;
 
 /// `snapshots` are sorted by time.

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use jiff::Timestamp;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::system::{block_on, output};
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::{BackupStatus, Verification};
 use volume_backup::{Restic, ResticError, TRANSFER_STALL_LIMIT, process};

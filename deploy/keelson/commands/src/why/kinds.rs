@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use hyper::Method;
-use keelson_core::cluster::api::{ApiClient, percent_encode};
+use keelson_host::cluster::api::{ApiClient, percent_encode};
 use serde_json::Value;
 
 const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";

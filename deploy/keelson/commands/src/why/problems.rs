@@ -3,8 +3,8 @@
 use anyhow::{Result, ensure};
 use diagnosis::{Check, Component, Health, LogRef, Problem, Report, Scope, Severity, Unchecked};
 use jiff::Timestamp;
-use keelson_core::cluster::api::{ApiClient, percent_encode};
-use keelson_core::system::output;
+use keelson_host::cluster::api::{ApiClient, percent_encode};
+use keelson_host::system::output;
 
 use super::kinds::ApiKind;
 
@@ -24,7 +24,7 @@ pub(super) async fn of_object(api: &ApiClient, kind: &ApiKind, namespace: &str, 
             is_failure: false,
         });
     }
-    keelson_core::system::report::set("diagnosis", &report);
+    keelson_host::system::report::set("diagnosis", &report);
     Ok(report)
 }
 
@@ -33,7 +33,7 @@ pub async fn of_cluster(api: &ApiClient, namespace: &str) -> Result<String> {
     if !namespace.is_empty()
         && let Err(error) = api.get(&format!("/api/v1/namespaces/{namespace}")).await
     {
-        ensure!(!keelson_core::cluster::api::is_not_found(&error), error);
+        ensure!(!keelson_host::cluster::api::is_not_found(&error), error);
     }
     let scope = Scope {
         namespace,
@@ -41,7 +41,7 @@ pub async fn of_cluster(api: &ApiClient, namespace: &str) -> Result<String> {
         object: None,
     };
     let report = diagnose(api, &scope).await?;
-    keelson_core::system::report::set("diagnosis", &report);
+    keelson_host::system::report::set("diagnosis", &report);
     Ok(describe(api, &report).await)
 }
 

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use diagnosis::{Check, Scope};
 use hyper::Uri;
-use keelson_core::cluster::api::{ApiClient, percent_encode};
+use keelson_host::cluster::api::{ApiClient, percent_encode};
 use serde_json::Value;
 
 use super::{problems, read_explanation};

@@ -128,7 +128,7 @@ mod tests {
         std::fs::write(&file, pem).unwrap();
         let command = PROBE_SCRIPT.lines().find(|line| line.contains(CA_FILE)).unwrap();
         let command = command.replace(CA_FILE, file.path().to_str().unwrap());
-        let probed = HostFacts::parse(&crate::system::host::run("sh", &["-c", &command]).unwrap());
+        let probed = HostFacts::parse(&keelson_host::system::host::run("sh", &["-c", &command]).unwrap());
         assert_eq!(probed.cas.len(), 2);
         assert_eq!(cas_in(pem), probed.cas);
     }

@@ -14,7 +14,7 @@ const PARALLEL_HOSTS: usize = 10;
 #[derive(clap::Args)]
 pub struct SkipFlag {
     /// Leave out this host, such as one that is being repaired. Can be repeated.
-    #[arg(long = "skip", id = "skip", value_name = "NAME", value_parser = crate::pki::node_name)]
+    #[arg(long = "skip", id = "skip", value_name = "NAME", value_parser = keelson_host::pki::node_name)]
     pub names: Vec<String>,
 }
 
@@ -26,7 +26,7 @@ impl SkipFlag {
                 hosts.iter().any(|host| name_of(host) == name),
                 "--skip {name}: there is no such host"
             );
-            crate::system::output::line(format_args!("skipping {name}; run this command again when it is back"));
+            keelson_host::system::output::line(format_args!("skipping {name}; run this command again when it is back"));
         }
         Ok(hosts
             .iter()

@@ -10,11 +10,11 @@ use serde::de::DeserializeOwned;
 
 use super::facts::{CA_FILE, HostFacts, PROBE_SCRIPT};
 use super::ssh::SshTarget;
-use crate::cluster::nodes::ClusterNode;
-use crate::cluster::workloads::WorkloadsFlag;
-use crate::config::{ClusterConfig, Host, SshSettings};
-use crate::node;
 use crate::release::component::COMPONENTS;
+use keelson_host::cluster::nodes::ClusterNode;
+use keelson_host::cluster::workloads::WorkloadsFlag;
+use keelson_host::config::{ClusterConfig, Host, SshSettings};
+use keelson_host::node;
 
 /// Where a release is uploaded. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
 pub const STAGE_DIR: &str = "/var/lib/keelson/apply/release";
@@ -236,7 +236,7 @@ pub fn resumable_step(name: &str, script: &str) -> String {
 
 /// The host's side of [`Remote::while_holding`]. Returns when standard input ends or its heartbeats stop.
 pub fn stay_until_released(check: impl Fn() -> Result<()>) -> Result<()> {
-    crate::system::output::line(HELD_MARKER);
+    keelson_host::system::output::line(HELD_MARKER);
     let (sender, heartbeats) = mpsc::channel();
     std::thread::spawn(move || {
         std::io::stdin()

@@ -6,11 +6,11 @@ use anyhow::{Context, Result};
 
 use super::payload::Payload;
 use super::remote::{Remote, STAGE_DIR, resumable_step};
-use crate::cluster::lease::HELD_VARIABLE;
-use crate::cluster::workloads::WorkloadsFlag;
 use crate::release::component::UpgradeComponent;
-use crate::system::output;
-use crate::system::retry::retry_for;
+use keelson_host::cluster::lease::HELD_VARIABLE;
+use keelson_host::cluster::workloads::WorkloadsFlag;
+use keelson_host::system::output;
+use keelson_host::system::retry::retry_for;
 
 /// How long the API servers may be unready after a host's upgrade, as during a leader election.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::config::{Host, SshSettings};
+use keelson_host::config::{Host, SshSettings};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct SshTarget {
@@ -62,7 +62,7 @@ fn configured_user(host: &str) -> Result<String> {
     // ssh does not say whether a user was configured or is its own default. It takes the first value that it finds.
     let config = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
     std::fs::write(&config, "Include config\nInclude /etc/ssh/ssh_config\nUser root\n")?;
-    let settings = crate::system::host::run("ssh", &["-G", "-F", &config.path().to_string_lossy(), host])?;
+    let settings = keelson_host::system::host::run("ssh", &["-G", "-F", &config.path().to_string_lossy(), host])?;
     let user = settings.lines().find_map(|line| line.strip_prefix("user "));
     Ok(user.unwrap_or("root").to_owned())
 }
@@ -91,7 +91,7 @@ mod tests {
             .last()
             .map(|word| word.to_string_lossy().into_owned());
         let last = last.as_deref().and_then(|last| last.strip_prefix("sudo -n "));
-        let output = crate::system::host::run("sh", &["-c", last.expect("with sudo")]).expect("run");
+        let output = keelson_host::system::host::run("sh", &["-c", last.expect("with sudo")]).expect("run");
         assert_eq!(output, "it's here");
     }
 }

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::component::{COMPONENTS, UpgradeComponent};
 use super::package::{PackageFileName, PackageFormat};
 use super::platform::Platform;
-use crate::system::host;
+use keelson_host::system::host;
 
 /// The metapackages that depend on everything a node needs.
 pub const METAPACKAGES: [&str; 2] = ["keelson-node", "keelson-control-plane"];

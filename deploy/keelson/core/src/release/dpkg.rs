@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::system::host;
+use keelson_host::system::host;
 
 /// The control files that dpkg stores for an installed package.
 const CONTROL_FILES: [&str; 7] = [

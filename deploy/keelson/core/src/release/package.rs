@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::{dpkg, rpm};
-use crate::system::host;
+use keelson_host::system::host;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PackageFormat {

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use super::package::PackageFileName;
-use crate::system::host;
+use keelson_host::system::host;
 
 /// The files of the installed packages. rpm cannot rebuild them, and a rollback needs them.
 const CACHE_DIR: &str = "/var/lib/keelson/packages";

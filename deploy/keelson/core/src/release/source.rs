@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::platform::Platform;
 use super::signature::{self, CHECKSUMS, Checksums, SIGNATURE};
-use crate::system::{host, output};
+use keelson_host::system::{host, output};
 
 pub(crate) const KEY_FILE: &str = "/etc/keelson/release-key.asc";
 const FILE_EXTENSIONS: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".deb", ".rpm"];

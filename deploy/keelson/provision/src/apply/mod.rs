@@ -8,9 +8,9 @@ mod run;
 
 use std::path::PathBuf;
 
-use keelson_core::cluster::workloads::WorkloadsFlag;
 use keelson_core::fleet::SkipFlag;
 use keelson_core::release::source::VerificationFlags;
+use keelson_host::cluster::workloads::WorkloadsFlag;
 pub use run::apply;
 
 /// Install, join, reconfigure and upgrade the hosts of a cluster configuration over SSH.
@@ -33,13 +33,13 @@ pub struct ApplyArguments {
     #[command(flatten)]
     workloads: WorkloadsFlag,
     /// Drain and remove this node, which the file must no longer list. Can be repeated.
-    #[arg(long, value_name = "NAME", value_parser = keelson_core::pki::node_name)]
+    #[arg(long, value_name = "NAME", value_parser = keelson_host::pki::node_name)]
     remove: Vec<String>,
     /// Remove the nodes even if they have volumes that no other node can use.
     #[arg(long, requires = "remove")]
     abandon_volumes: bool,
     /// First move the removed nodes' volumes of the default StorageClass to this node.
-    #[arg(long, value_name = "NODE", value_parser = keelson_core::pki::node_name, requires = "remove")]
+    #[arg(long, value_name = "NODE", value_parser = keelson_host::pki::node_name, requires = "remove")]
     move_volumes_to: Option<String>,
     /// Write the admin kubeconfig to this file, replacing it.
     #[arg(long, value_name = "FILE")]

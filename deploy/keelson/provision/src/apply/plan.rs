@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
-use keelson_core::config::Host;
 use keelson_core::fleet::facts::HostFacts;
 use keelson_core::release::contents::METAPACKAGES;
 use keelson_core::release::package::PackageFormat;
+use keelson_host::config::Host;
 
 /// The release that a host should run.
 #[derive(Clone)]

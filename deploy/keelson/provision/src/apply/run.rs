@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use keelson_commands::config::{self, ClusterSummary};
-use keelson_core::cluster::{lease, nodes};
-use keelson_core::config::file::{self, ConfigFile};
-use keelson_core::config::{ClusterConfig, Host};
 use keelson_core::fleet::facts::HostFacts;
 use keelson_core::fleet::payload::{self, Payload};
 use keelson_core::fleet::remote::{Remote, STAGE_DIR, TEMPORARY_BUNDLE, resumable_step};
 use keelson_core::fleet::{in_parallel, rolling, ssh};
-use keelson_core::node::ADMIN_KUBECONFIG;
-use keelson_core::pki;
 use keelson_core::release::platform::Platform;
-use keelson_core::system::output::{self, Progress};
-use keelson_core::system::retry::retry_for;
+use keelson_host::cluster::{lease, nodes};
+use keelson_host::config::file::{self, ConfigFile};
+use keelson_host::config::{ClusterConfig, Host};
+use keelson_host::node::ADMIN_KUBECONFIG;
+use keelson_host::pki;
+use keelson_host::system::output::{self, Progress};
+use keelson_host::system::retry::retry_for;
 use serde_json::Value;
 
 use super::ApplyArguments;

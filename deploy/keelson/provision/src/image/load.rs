@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
-use keelson_core::cluster::nodes;
 use keelson_core::fleet::SkipFlag;
 use keelson_core::fleet::remote::{Remote, advise_skip};
-use keelson_core::node::{self};
-use keelson_core::system::{block_on, containerd_config, output, runtime};
+use keelson_host::cluster::nodes;
+use keelson_host::node::{self};
+use keelson_host::system::{block_on, containerd_config, output, runtime};
 
 use super::source::{self, ImageArchive};
 use super::{names, platforms};
@@ -87,7 +87,7 @@ fn distribute(archive: &ImageArchive, arguments: &LoadArguments, progress: &outp
 fn load_on_this_node(archive: &Path) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     block_on(runtime::import(
-        Path::new(keelson_core::node::containerd::SOCKET),
+        Path::new(keelson_host::node::containerd::SOCKET),
         archive,
         &containerd_config::snapshotter()?,
     ))?

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use keelson_core::system::output;
+use keelson_host::system::output;
 
 /// Work with container images without a registry.
 #[derive(clap::Subcommand)]

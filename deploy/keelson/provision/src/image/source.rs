@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use flate2::read::MultiGzDecoder;
-use keelson_core::system::host;
+use keelson_host::system::host;
 use serde_json::Value;
 use tempfile::NamedTempFile;
 

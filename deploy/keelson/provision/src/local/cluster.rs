@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use ipnet::Ipv4Net;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::config::ClusterConfig;
-use keelson_core::pki;
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::config::ClusterConfig;
+use keelson_host::pki;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use keelson_core::config::file::ConfigFile;
-use keelson_core::system::host::RuntimeSupport;
-use keelson_core::system::{output, runtime};
+use keelson_host::config::file::ConfigFile;
+use keelson_host::system::host::RuntimeSupport;
+use keelson_host::system::{output, runtime};
 
 use super::cluster::{Component, LocalCluster};
 use super::{down, enter, status, up};

@@ -1,7 +1,7 @@
 //! Fits a cluster configuration, which may describe real hosts, to a local cluster.
 
 use anyhow::{Result, ensure};
-use keelson_core::config::{ClusterConfig, Host, HostRole};
+use keelson_host::config::{ClusterConfig, Host, HostRole};
 
 use super::cluster::{Component, LocalCluster};
 

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result};
-use keelson_core::config::daemons::{API_SERVER, GATEWAY, KUBELET, unit_flags};
-use keelson_core::config::render::{Document, HOSTS_DIR, HostEnvironment, NodeDescription, NodeFiles, PKI_DIR};
-use keelson_core::pki;
-use keelson_core::system::containerd_config::{CgroupDriver, template};
-use keelson_core::system::host::{self, RuntimeSupport};
+use keelson_host::config::daemons::{API_SERVER, GATEWAY, KUBELET, unit_flags};
+use keelson_host::config::render::{Document, HOSTS_DIR, HostEnvironment, NodeDescription, NodeFiles, PKI_DIR};
+use keelson_host::pki;
+use keelson_host::system::containerd_config::{CgroupDriver, template};
+use keelson_host::system::host::{self, RuntimeSupport};
 use regex::{Captures, Regex};
 use serde_json::{Value, json};
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use keelson_core::system::cgroup::CgroupHierarchies;
-use keelson_core::system::{host, output};
+use keelson_host::system::cgroup::CgroupHierarchies;
+use keelson_host::system::{host, output};
 use nix::mount::{MntFlags, umount2};
 use tokio::time::{Instant, sleep};
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use ipnet::Ipv4Net;
-use keelson_core::system::host::{find_program, run, run_with_input};
+use keelson_host::system::host::{find_program, run, run_with_input};
 
 use super::cluster::LocalCluster;
 

@@ -14,9 +14,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
-use keelson_core::system::cgroup::{CgroupHierarchies, processes_in};
-use keelson_core::system::containerd_config::cni_links;
-use keelson_core::system::host;
+use keelson_host::system::cgroup::{CgroupHierarchies, processes_in};
+use keelson_host::system::containerd_config::cni_links;
+use keelson_host::system::host;
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};

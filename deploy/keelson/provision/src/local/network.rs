@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use ipnet::Ipv4Net;
-use keelson_core::system::host::{mounts_below, run, run_with_input};
+use keelson_host::system::host::{mounts_below, run, run_with_input};
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MntFlags, umount2};
 use nix::net::if_::{if_nameindex, if_nametoindex};

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::system::output;
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::system::output;
 
 use super::cluster::{LocalCluster, LocalNode};
 use super::{daemons, network, process, up};
@@ -22,7 +22,7 @@ pub async fn status(dir: &Path) -> Result<()> {
     for node in cluster.nodes() {
         for (name, state) in daemon_states(&node, &api).await {
             let pid = process::running(&node, name).map_or("-".to_owned(), |process| process.pid().to_string());
-            keelson_core::system::report::push(
+            keelson_host::system::report::push(
                 "daemons",
                 serde_json::json!({"node": node.name, "name": name, "ready": state.is_ok()}),
             );
@@ -38,7 +38,7 @@ pub async fn status(dir: &Path) -> Result<()> {
         Ok(list) => {
             for node in cluster.nodes() {
                 let not_ready = up::why_not_ready(&list, &node.name);
-                keelson_core::system::report::push(
+                keelson_host::system::report::push(
                     "nodes",
                     serde_json::json!({"name": node.name, "ready": not_ready.is_none()}),
                 );

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use anyhow::{Result, bail};
 use diagnosis::Json;
-use keelson_core::system::output;
+use keelson_host::system::output;
 use serde_json::Value;
 
 use super::objects::{Snapshot, parse, qualified_name};

@@ -4,9 +4,9 @@ use std::io::{BufWriter, Write};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::config::ClusterConfig;
-use keelson_core::config::daemons::API_SERVER;
-use keelson_core::system::host;
+use keelson_host::config::ClusterConfig;
+use keelson_host::config::daemons::API_SERVER;
+use keelson_host::system::host;
 use migration::{EtcdEntry, ImportIssue};
 use serde::de::DeserializeOwned;
 

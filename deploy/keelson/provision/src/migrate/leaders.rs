@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use diagnosis::Json;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::rollout::retry;
-use keelson_core::config::ClusterConfig;
-use keelson_core::config::daemons::{CONTROLLER_MANAGER, SCHEDULER};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::rollout::retry;
+use keelson_host::config::ClusterConfig;
+use keelson_host::config::daemons::{CONTROLLER_MANAGER, SCHEDULER};
 use serde_json::Value;
 
 use super::objects::{Snapshot, parse};

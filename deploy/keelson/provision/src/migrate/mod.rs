@@ -19,10 +19,10 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 pub use host::report_status;
-use keelson_core::cluster::kubeconfig::KubeconfigFlags;
-use keelson_core::cluster::workloads::WorkloadsFlag;
-use keelson_core::config::ClusterConfig;
 use keelson_core::release::source::VerificationFlags;
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
+use keelson_host::cluster::workloads::WorkloadsFlag;
+use keelson_host::config::ClusterConfig;
 
 #[derive(clap::Subcommand)]
 pub enum MigrateCommand {
@@ -81,10 +81,10 @@ pub struct HostsArguments {
 #[derive(clap::Args)]
 pub(crate) struct NodeFlags {
     /// Switch this node even if it needs a drain. What its pods hold may then be given out twice. Can be repeated.
-    #[arg(long, value_name = "NODE", value_parser = keelson_core::pki::node_name)]
+    #[arg(long, value_name = "NODE", value_parser = keelson_host::pki::node_name)]
     skip_drain: Vec<String>,
     /// Stop once this node's kubelet is switched. Run the command again to continue.
-    #[arg(long, value_name = "NODE", value_parser = keelson_core::pki::node_name)]
+    #[arg(long, value_name = "NODE", value_parser = keelson_host::pki::node_name)]
     pause_after: Option<String>,
     #[command(flatten)]
     workloads: WorkloadsFlag,

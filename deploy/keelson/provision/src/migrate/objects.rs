@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use daemon::http_client::ResponseLimits;
 use diagnosis::Json;
-use keelson_core::cluster::api::{ApiClient, percent_encode};
+use keelson_host::cluster::api::{ApiClient, percent_encode};
 use migration::{ApiResource, Collection};
 use serde::Deserialize;
 use serde_json::Value;

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use keelson_commands::config;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::rollout::retry;
-use keelson_core::config::file::{self, ConfigFile};
-use keelson_core::config::{ClusterConfig, Host};
 use keelson_core::fleet::in_parallel;
 use keelson_core::fleet::payload::{self, Payload};
 use keelson_core::fleet::remote::{Remote, STAGE_DIR};
 use keelson_core::release::platform::Platform;
-use keelson_core::system::block_on;
-use keelson_core::system::output::{self, Progress};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::rollout::retry;
+use keelson_host::config::file::{self, ConfigFile};
+use keelson_host::config::{ClusterConfig, Host};
+use keelson_host::system::block_on;
+use keelson_host::system::output::{self, Progress};
 use migration::ApiResource;
 
 use super::host::{ControlPlaneState, KubeletState, MigrationState};

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use diagnosis::Json;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::rollout::retry;
-use keelson_core::cluster::workloads::{
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::rollout::retry;
+use keelson_host::cluster::workloads::{
     Baseline, OBSERVATION_PERIOD, WorkloadsFlag, has_condition, is_static, pods_on,
 };
-use keelson_core::config::ClusterConfig;
+use keelson_host::config::ClusterConfig;
 use serde_json::Value;
 
 use super::check::drains;

@@ -26,7 +26,7 @@ pub fn are_equal(one: &Path, other: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use keelson_core::node::UNITS;
+    use keelson_host::node::UNITS;
 
     use super::*;
 
@@ -48,7 +48,7 @@ mod tests {
         fs::write(&other, "new").expect("write");
         let mut child = std::process::Command::new(&one).arg("60").spawn().expect("start");
         assert!(!are_equal(&one, &other));
-        keelson_core::system::host::replace_file(&other, &one).expect("replaced");
+        keelson_host::system::host::replace_file(&other, &one).expect("replaced");
         assert!(are_equal(&one, &other));
         child.kill().expect("kill");
         child.wait().expect("wait");

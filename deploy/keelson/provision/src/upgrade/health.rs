@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use jiff::Timestamp;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::nodes;
-use keelson_core::node;
-use keelson_core::node::bundle::NodeDescription;
 use keelson_core::release::component::UpgradeComponent;
-use keelson_core::system::block_on;
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::nodes;
+use keelson_host::node;
+use keelson_host::node::bundle::NodeDescription;
+use keelson_host::system::block_on;
 use semver::Version;
 use serde_json::Value;
 

@@ -5,10 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use keelson_core::node::gateway;
 use keelson_core::release::component::{COMPONENTS, UpgradeComponent};
 use keelson_core::release::package::PackageFormat;
-use keelson_core::system::unit_properties;
+use keelson_host::node::gateway;
+use keelson_host::system::unit_properties;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstalledComponent {

@@ -4,15 +4,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::cluster::config_sealed::SealedKeys;
-use keelson_core::cluster::config_store::Revision;
-use keelson_core::config::backup::BackupSettings;
-use keelson_core::config::file;
-use keelson_core::node;
 use keelson_core::release::component::{COMPONENTS, UpgradeComponent};
 use keelson_core::release::contents::{ReleaseBinary, unpack_directory};
 use keelson_core::release::package::PackageFormat;
-use keelson_core::system::{block_on, host};
+use keelson_host::cluster::config_sealed::SealedKeys;
+use keelson_host::cluster::config_store::Revision;
+use keelson_host::config::backup::BackupSettings;
+use keelson_host::config::file;
+use keelson_host::node;
+use keelson_host::system::{block_on, host};
 
 use super::files;
 use super::installed::InstalledComponent;

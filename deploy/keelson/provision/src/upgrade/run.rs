@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow};
 use keelson_core::release::component::UpgradeComponent;
-use keelson_core::system::output;
+use keelson_host::system::output;
 
 /// The operations that an upgrade performs on a node.
 pub trait UpgradeTarget {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use daemon::http_client::{PooledHttpClient, ResponseLimits, system_roots, tls_config_with_roots, tls_error};
 use http_body_util::Full;
 use hyper::{Request, Response};
-use keelson_core::config::backup::S3Settings;
+use keelson_host::config::backup::S3Settings;
 use md5::{Digest, Md5};
 use roxmltree::{Document, Node};
 use rustls::pki_types::CertificateDer;

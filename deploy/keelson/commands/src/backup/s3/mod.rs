@@ -7,10 +7,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use keelson_core::config::HttpProxy;
-use keelson_core::config::backup::{S3Settings, S3Url};
-use keelson_core::node::files;
-use keelson_core::system::{block_on, output};
+use keelson_host::config::HttpProxy;
+use keelson_host::config::backup::{S3Settings, S3Url};
+use keelson_host::node::files;
+use keelson_host::system::{block_on, output};
 use tempfile::NamedTempFile;
 
 use super::retention;

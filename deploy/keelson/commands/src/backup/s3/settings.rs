@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, anyhow};
 use hyper::Uri;
-use keelson_core::config::backup::S3Settings;
+use keelson_host::config::backup::S3Settings;
 use rusty_s3::{Bucket, UrlStyle};
 
 pub fn read_settings(path: &Path) -> Result<S3Settings> {
@@ -45,7 +45,7 @@ pub(super) fn bucket(settings: &S3Settings, name: &str) -> Result<Bucket> {
 
 #[cfg(test)]
 mod tests {
-    use keelson_core::config::backup::S3Url;
+    use keelson_host::config::backup::S3Url;
 
     use super::*;
 

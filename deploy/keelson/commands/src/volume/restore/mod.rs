@@ -7,9 +7,9 @@ mod plan;
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::workloads::has_condition;
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::workloads::has_condition;
+use keelson_host::system::{block_on, output};
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::{ExistingData, RestoreRequest};
 use local_volumes::state::CREATED_CONDITION;

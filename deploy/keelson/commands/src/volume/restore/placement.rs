@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::cluster::workloads::has_condition;
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::workloads::has_condition;
 use local_volumes::{NODE_LABEL, VOLUMES_DIRECTORY};
 use serde_json::{Value, json};
 use volume_backup::RESTORE_SUPPORT_ANNOTATION;

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail, ensure};
 use diagnosis::Json;
 use jiff::{SignedDuration, Timestamp};
-use keelson_core::cluster::workloads::{controller, has_condition};
+use keelson_host::cluster::workloads::{controller, has_condition};
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION, RestoreRequest};
 use serde_json::Value;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use diagnosis::Json;
-use keelson_core::config::ClusterConfig;
+use keelson_host::config::ClusterConfig;
 use migration::{ImportIssue, ImportProblem};
 use serde_json::Value;
 

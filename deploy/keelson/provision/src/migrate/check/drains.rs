@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use diagnosis::Json;
-use keelson_core::cluster::workloads::claim_names;
-use keelson_core::config::ClusterConfig;
-use keelson_core::config::nodes::NodeSettings;
+use keelson_host::cluster::workloads::claim_names;
+use keelson_host::config::ClusterConfig;
+use keelson_host::config::nodes::NodeSettings;
 use serde_json::{Map, Value};
 
 use super::super::objects::qualified_name;

@@ -4,13 +4,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result};
 use diagnosis::Json;
-use keelson_core::cluster::nodes::CONTROL_PLANE_LABEL;
-use keelson_core::config::file::{self, ConfigFile};
-use keelson_core::config::{ClusterConfig, Components, Host, HostRole, diff};
 use keelson_core::fleet::remote::Remote;
 use keelson_core::fleet::ssh::quote;
-use keelson_core::node::preflight::MIN_SYSTEMD_VERSION;
-use keelson_core::pki::CertificateInfo;
+use keelson_host::cluster::nodes::CONTROL_PLANE_LABEL;
+use keelson_host::config::file::{self, ConfigFile};
+use keelson_host::config::{ClusterConfig, Components, Host, HostRole, diff};
+use keelson_host::node::preflight::MIN_SYSTEMD_VERSION;
+use keelson_host::pki::CertificateInfo;
 use serde_json::Value;
 
 use super::super::kubeadm::facts::KubeadmFacts;

@@ -8,13 +8,13 @@ mod versions;
 
 use anyhow::{Context, Result, ensure};
 use diagnosis::Json;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::config::file;
-use keelson_core::config::{ClusterConfig, SshSettings, rules};
 use keelson_core::fleet::in_parallel;
 use keelson_core::fleet::remote::Remote;
-use keelson_core::pki;
-use keelson_core::system::{block_on, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::config::file;
+use keelson_host::config::{ClusterConfig, SshSettings, rules};
+use keelson_host::pki;
+use keelson_host::system::{block_on, output};
 use migration::ApiResource;
 use serde_json::Value;
 

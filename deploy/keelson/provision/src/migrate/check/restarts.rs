@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use diagnosis::Json;
-use keelson_core::cluster::workloads::{controller, is_static};
+use keelson_host::cluster::workloads::{controller, is_static};
 use migration::{ImportIssue, ImportProblem};
 use serde_json::Value;
 

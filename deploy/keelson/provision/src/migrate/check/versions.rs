@@ -5,7 +5,7 @@
 
 use anyhow::Result;
 use diagnosis::Json;
-use keelson_core::cluster::api::ApiClient;
+use keelson_host::cluster::api::ApiClient;
 use migration::ApiResource;
 use serde_json::Value;
 

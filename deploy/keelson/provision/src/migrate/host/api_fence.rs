@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Result;
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::node::CLUSTER_DIR;
-use keelson_core::system::{host, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::node::CLUSTER_DIR;
+use keelson_host::system::{host, output};
 
 const TABLE: &str = "keelson-migrate";
 /// No other client uses this address, whereas some on the same host use 127.0.0.1.

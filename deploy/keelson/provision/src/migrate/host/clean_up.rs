@@ -5,14 +5,14 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use keelson_commands::reset;
-use keelson_core::config::daemons::UNITS;
-use keelson_core::config::render::PKI_DIR;
 use keelson_core::fleet::remote::STAGE_DIR;
-use keelson_core::node::host_state::{MIGRATION_DIR, STORE_DIR};
-use keelson_core::node::install::INSTALL_DIR;
-use keelson_core::node::{self, CLUSTER_DIR, containerd, csr, files, units};
-use keelson_core::system::containerd_config::{self, cni_links, edit};
-use keelson_core::system::{block_on, host, output};
+use keelson_host::config::daemons::UNITS;
+use keelson_host::config::render::PKI_DIR;
+use keelson_host::node::host_state::{MIGRATION_DIR, STORE_DIR};
+use keelson_host::node::install::INSTALL_DIR;
+use keelson_host::node::{self, CLUSTER_DIR, containerd, csr, files, units};
+use keelson_host::system::containerd_config::{self, cni_links, edit};
+use keelson_host::system::{block_on, host, output};
 use nix::mount::{MntFlags, umount2};
 use toml_edit::DocumentMut;
 

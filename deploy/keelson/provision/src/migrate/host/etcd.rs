@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use diagnosis::Json;
-use keelson_core::cluster::api::{ApiClient, ApiCredentials};
-use keelson_core::cluster::rollout::retry;
-use keelson_core::node::containerd::SOCKET;
-use keelson_core::node::files;
-use keelson_core::node::host_state::MIGRATION_DIR;
-use keelson_core::system::{block_on, host, output, runtime};
+use keelson_host::cluster::api::{ApiClient, ApiCredentials};
+use keelson_host::cluster::rollout::retry;
+use keelson_host::node::containerd::SOCKET;
+use keelson_host::node::files;
+use keelson_host::node::host_state::MIGRATION_DIR;
+use keelson_host::system::{block_on, host, output, runtime};
 use migration::EtcdEntry;
 use serde_json::{Value, json};
 

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use keelson_commands::reset;
-use keelson_core::config::daemons::{GATEWAY, KUBELET, PROXY};
-use keelson_core::config::render::PKI_DIR;
 use keelson_core::fleet::remote::STAGE_DIR;
-use keelson_core::node::bundle::JoinBundle;
-use keelson_core::node::install::{self, INSTALL_DIR};
-use keelson_core::node::{agent, files, renewal, units};
-use keelson_core::pki::CertificateInfo;
-use keelson_core::system::unit_properties;
+use keelson_host::config::daemons::{GATEWAY, KUBELET, PROXY};
+use keelson_host::config::render::PKI_DIR;
+use keelson_host::node::bundle::JoinBundle;
+use keelson_host::node::install::{self, INSTALL_DIR};
+use keelson_host::node::{agent, files, renewal, units};
+use keelson_host::pki::CertificateInfo;
+use keelson_host::system::unit_properties;
 use time::OffsetDateTime;
 
 use super::{KubeletState, MigrationState, clean_up, systemctl};

@@ -16,9 +16,9 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 pub use clean_up::keelson_paths;
-use keelson_core::config::file::ConfigFile;
-use keelson_core::node::bundle::JoinBundle;
-use keelson_core::system::{host, output};
+use keelson_host::config::file::ConfigFile;
+use keelson_host::node::bundle::JoinBundle;
+use keelson_host::system::{host, output};
 pub use state::{ControlPlaneState, KubeletState, MigrationState};
 
 #[derive(clap::Subcommand)]

@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use keelson_core::cluster::api::ApiClient;
-use keelson_core::config::daemons::KUBELET;
-use keelson_core::system::{block_on, host, output};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::config::daemons::KUBELET;
+use keelson_host::system::{block_on, host, output};
 use serde_json::json;
 
 use super::{ControlPlaneState, MigrationState, systemctl};

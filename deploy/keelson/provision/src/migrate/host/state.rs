@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::node::files;
-use keelson_core::node::host_state::MIGRATION_DIR;
-use keelson_core::system::host;
+use keelson_host::node::files;
+use keelson_host::node::host_state::MIGRATION_DIR;
+use keelson_host::system::host;
 use migration::ApiResource;
 use serde::{Deserialize, Serialize};
 

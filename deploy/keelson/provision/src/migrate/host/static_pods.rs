@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use keelson_core::cluster::rollout::retry;
-use keelson_core::node::containerd::SOCKET;
-use keelson_core::pki;
-use keelson_core::system::{block_on, runtime};
+use keelson_host::cluster::rollout::retry;
+use keelson_host::node::containerd::SOCKET;
+use keelson_host::pki;
+use keelson_host::system::{block_on, runtime};
 
 use super::super::kubeadm::static_pod::{MANIFESTS_DIR, StaticPod};
 

@@ -1,7 +1,7 @@
 //! What becomes of each flag of kubeadm's daemons. A flag that is not listed is refused, so that none is lost silently.
 
-use keelson_core::config::daemons::{API_SERVER, CONTROLLER_MANAGER, KUBELET, SCHEDULER};
-use keelson_core::node::host_state::MIGRATION_DROP_IN;
+use keelson_host::config::daemons::{API_SERVER, CONTROLLER_MANAGER, KUBELET, SCHEDULER};
+use keelson_host::node::host_state::MIGRATION_DROP_IN;
 
 use super::super::report::Report;
 use super::static_pod::Flags;

@@ -1,6 +1,6 @@
 //! Translates a node's KubeletConfiguration. No I/O.
 
-use keelson_core::config::schema::SCHEMA;
+use keelson_host::config::schema::SCHEMA;
 use serde_json::{Map, Value, json};
 
 use super::super::report::Report;

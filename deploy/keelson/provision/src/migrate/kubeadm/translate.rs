@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
 use diagnosis::Json;
-use keelson_core::config::adopt::{self, DaemonSettings};
-use keelson_core::config::daemons::{API_SERVER, CONTROLLER_MANAGER, KUBELET, PROXY, SCHEDULER};
-use keelson_core::config::edit::ReadFile;
-use keelson_core::config::{Audit, ClusterConfig, Components, Host, diff};
-use keelson_core::node::containerd::{KUBEADM_KUBELET_CONFIG, SOCKET};
-use keelson_core::pki::CertificateInfo;
+use keelson_host::config::adopt::{self, DaemonSettings};
+use keelson_host::config::daemons::{API_SERVER, CONTROLLER_MANAGER, KUBELET, PROXY, SCHEDULER};
+use keelson_host::config::edit::ReadFile;
+use keelson_host::config::{Audit, ClusterConfig, Components, Host, diff};
+use keelson_host::node::containerd::{KUBEADM_KUBELET_CONFIG, SOCKET};
+use keelson_host::pki::CertificateInfo;
 use serde_json::{Value, json};
 
 use super::super::report::Report;

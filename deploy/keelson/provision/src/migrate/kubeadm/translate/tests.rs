@@ -1,4 +1,4 @@
-use keelson_core::config::HostRole;
+use keelson_host::config::HostRole;
 
 use super::*;
 

@@ -197,7 +197,7 @@ impl FenceDevice {
 #[cfg(test)]
 pub(crate) fn file_device(file: &std::path::Path) -> FenceDevice {
     FenceDevice {
-        agent: concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fence_file.sh").into(),
+        agent: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fence_file.sh").into(),
         options: [("file".into(), file.display().to_string())].into(),
         timeout: Duration::from_secs(600),
     }

@@ -25,8 +25,8 @@ use crate::system::{block_on, host, output};
 /// The daily check for certificates that are due for renewal.
 pub const TIMER: SystemdTimer = SystemdTimer {
     name: "keelson-renew",
-    service: include_str!("../../../../systemd/keelson-renew.service"),
-    timer: include_str!("../../../../systemd/keelson-renew.timer"),
+    service: include_str!("../../../../deploy/systemd/keelson-renew.service"),
+    timer: include_str!("../../../../deploy/systemd/keelson-renew.timer"),
 };
 
 const FIRST_RETRY: Duration = Duration::from_secs(15);

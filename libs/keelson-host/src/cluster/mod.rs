@@ -6,6 +6,7 @@ pub(crate) mod config_history;
 pub mod config_objects;
 pub mod config_sealed;
 pub mod config_store;
+mod custom;
 mod diagnosis_source;
 pub mod drain;
 pub mod exec;

@@ -13,8 +13,8 @@ use super::{agent, containerd, credentials, files, host_state, preflight, renewa
 pub use crate::config::daemons::UNITS;
 use crate::system::{host, output};
 
-const SYSUSERS_CONF: &str = include_str!("../../../../systemd/keelson.sysusers.conf");
-const TMPFILES_CONF: &str = include_str!("../../../../systemd/keelson.tmpfiles.conf");
+const SYSUSERS_CONF: &str = include_str!("../../../../deploy/systemd/keelson.sysusers.conf");
+const TMPFILES_CONF: &str = include_str!("../../../../deploy/systemd/keelson.tmpfiles.conf");
 
 /// Holds the daemons' configuration and credentials.
 pub const CONFIG_DIR: &str = "/etc/kubernetes";

@@ -14,19 +14,25 @@ pub(crate) const DAEMONS: [&str; 5] = [API_SERVER, CONTROLLER_MANAGER, SCHEDULER
 pub const UNITS: [(&str, &str); 6] = [
     (
         "kube-apiserver",
-        include_str!("../../../../systemd/kube-apiserver.service"),
+        include_str!("../../../../deploy/systemd/kube-apiserver.service"),
     ),
     (
         "kube-controller-manager",
-        include_str!("../../../../systemd/kube-controller-manager.service"),
+        include_str!("../../../../deploy/systemd/kube-controller-manager.service"),
     ),
     (
         "kube-scheduler",
-        include_str!("../../../../systemd/kube-scheduler.service"),
+        include_str!("../../../../deploy/systemd/kube-scheduler.service"),
     ),
-    ("kubelet", include_str!("../../../../systemd/kubelet.service")),
-    ("kube-proxy", include_str!("../../../../systemd/kube-proxy.service")),
-    (GATEWAY, include_str!("../../../../systemd/keelson-gateway.service")),
+    ("kubelet", include_str!("../../../../deploy/systemd/kubelet.service")),
+    (
+        "kube-proxy",
+        include_str!("../../../../deploy/systemd/kube-proxy.service"),
+    ),
+    (
+        GATEWAY,
+        include_str!("../../../../deploy/systemd/keelson-gateway.service"),
+    ),
 ];
 
 /// The file and the variable with a daemon's flags.

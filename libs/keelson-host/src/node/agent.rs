@@ -39,7 +39,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Installs and starts the agent.
 pub fn enable() -> Result<()> {
-    timer::install_units([(UNIT, include_str!("../../../../systemd/keelson-config.service"))])?;
+    timer::install_units([(UNIT, include_str!("../../../../deploy/systemd/keelson-config.service"))])?;
     host::run("systemctl", &["enable", "--quiet", "--now", UNIT]).map(drop)
 }
 

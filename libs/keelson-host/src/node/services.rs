@@ -14,8 +14,8 @@ use crate::system::timer::{self, SystemdTimer};
 
 pub const BACKUP_TIMER: SystemdTimer = SystemdTimer {
     name: "keelson-backup",
-    service: include_str!("../../../../systemd/keelson-backup.service"),
-    timer: include_str!("../../../../systemd/keelson-backup.timer"),
+    service: include_str!("../../../../deploy/systemd/keelson-backup.service"),
+    timer: include_str!("../../../../deploy/systemd/keelson-backup.timer"),
 };
 /// Exists if the configuration, not `keelson backup enable`, turned on the timer.
 pub const BACKUP_TIMER_MARK: &str = "/var/lib/keelson/cluster/backup-timer";
@@ -45,11 +45,11 @@ pub fn enable_manifests() -> Result<()> {
     timer::install_units([
         (
             MANIFESTS_SERVICE,
-            include_str!("../../../../systemd/keelson-manifests.service"),
+            include_str!("../../../../deploy/systemd/keelson-manifests.service"),
         ),
         (
             MANIFESTS_PATH_UNIT,
-            include_str!("../../../../systemd/keelson-manifests.path"),
+            include_str!("../../../../deploy/systemd/keelson-manifests.path"),
         ),
     ])?;
     host::run("systemctl", &["enable", "--quiet", "--now", MANIFESTS_PATH_UNIT]).map(drop)

@@ -43,7 +43,7 @@ pub struct WorkloadsFlag {
 
 impl WorkloadsFlag {
     /// For a command on another host.
-    pub(crate) fn arguments(&self) -> String {
+    pub fn arguments(&self) -> String {
         let namespaces = self
             .ignore_namespace
             .iter()

@@ -1,0 +1,3 @@
+//! keelson-agent.
+
+mod context;

@@ -1,0 +1,26 @@
+//! The API group `keelson.dev`. Its CustomResourceDefinitions, their validation and the reference page derive from these
+//! types and their comments.
+//!
+//! A released field keeps its name and meaning. New fields are optional, because older daemons read the same objects.
+
+mod conditions;
+mod definition;
+pub mod node_agent;
+pub mod node_operation;
+mod schema;
+
+pub use conditions::{Condition, ConditionStatus, Conditions, Time};
+use serde_json::Value;
+
+pub const GROUP: &str = "keelson.dev";
+pub const VERSION: &str = "v1";
+
+/// The CustomResourceDefinitions of the group.
+pub fn definitions() -> Vec<Value> {
+    vec![node_agent::definition(), node_operation::definition()]
+}
+
+/// For `skip_serializing_if`.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
