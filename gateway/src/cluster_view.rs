@@ -283,7 +283,7 @@ fn take_objects<K: Object>(from: &mut &[u8]) -> Option<Vec<Arc<K>>> {
 
 fn take_custom<S: DeserializeOwned + Default>(from: &mut &[u8]) -> Option<Vec<Shared<S>>> {
     take_list(from, |bytes| {
-        let mut object = CustomObject::read(bytes).ok()?;
+        let mut object = CustomObject::<S>::read(bytes).ok()?;
         if let Some(fault) = object.status.take().as_str() {
             object.fault = Some(fault.to_owned());
         }

@@ -20,7 +20,7 @@ pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<
 }
 
 /// Like [`run`], in the directory `/`, for commands that depend on the working directory.
-pub(crate) fn run_from_root(program: &str, arguments: &[&str]) -> Result<String> {
+pub fn run_from_root(program: &str, arguments: &[&str]) -> Result<String> {
     run_from(Some("/"), program, arguments, "")
 }
 
