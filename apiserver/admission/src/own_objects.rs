@@ -4,6 +4,7 @@
 //! "every Secret has an owner" would stop them halfway. Administrators gain nothing by it, because they can delete such
 //! a rule. Policies and webhooks from static manifests still apply.
 
+use access::authz::agent::{CONTROL_PLANE_AGENTS, node_of_agent};
 use access::authz::{SUPERUSERS, gateway, kube_proxy};
 use registry::admission::{AdmissionOptions, AdmissionRequest};
 use types::access::{RequestAttributes, UserInfo};
@@ -12,6 +13,7 @@ const ADMINISTRATORS: &str = "keelson:administrators";
 const GATEWAY_USER: &str = "system:keelson-gateway";
 /// The field manager with which `keelson` annotates the namespace `kube-system`.
 const FIELD_MANAGER: &str = "keelson";
+const OWN_GROUP: &str = "keelson.dev";
 const RBAC: &str = "rbac.authorization.k8s.io";
 const COORDINATION: &str = "coordination.k8s.io";
 
@@ -24,10 +26,14 @@ pub(crate) fn is_exempt(request: &AdmissionRequest<'_>) -> bool {
 }
 
 fn is_own_write(request: &RequestAttributes, user: &UserInfo, field_manager: &str) -> bool {
+    let is_administrator = user.in_group(ADMINISTRATORS) || user.in_group(SUPERUSERS);
+    if request.group == OWN_GROUP {
+        return is_administrator || node_of_agent(user).is_some();
+    }
     if !request.subresource.is_empty() {
         return false;
     }
-    if user.in_group(ADMINISTRATORS) || user.in_group(SUPERUSERS) {
+    if is_administrator || user.in_group(CONTROL_PLANE_AGENTS) {
         return is_record_of_command(request, field_manager);
     }
     // Without these, the virtual IP and the LoadBalancer addresses that lead to a webhook would be given up.
@@ -66,6 +72,8 @@ mod tests {
         let administrator = ("jane", ADMINISTRATORS);
         let proxy = ("system:kube-proxy", "");
         let gateway = (GATEWAY_USER, "");
+        let agent = ("system:keelson-agent:one", CONTROL_PLANE_AGENTS);
+        let worker_agent = ("system:keelson-agent:two", "keelson:agents");
         for ((name, group), target, expected) in [
             (administrator, "/secrets/kube-system/keelson-config", true),
             (("root", SUPERUSERS), "/secrets/kube-system/bootstrap-token-a", true),
@@ -79,6 +87,14 @@ mod tests {
             (administrator, "RBAC/clusterroles//keelson:config", true),
             (administrator, "RBAC/clusterrolebindings//keelson:user:bob", false),
             (administrator, "LEASE/leases/kube-system/keelson-rollout", true),
+            (administrator, "/namespaces//kube-system/status", false),
+            (administrator, "keelson.dev/nodeoperations//reboot", true),
+            (("add-on", "tenants"), "keelson.dev/nodeoperations//reboot", false),
+            (agent, "keelson.dev/nodeoperations//reboot/status", true),
+            (agent, "LEASE/leases/kube-system/keelson-rollout", true),
+            (agent, "/nodes//one", false),
+            (worker_agent, "keelson.dev/nodeagents//two/status", true),
+            (worker_agent, "/secrets/kube-system/keelson-config", false),
             (proxy, "LEASE/leases/kube-public/address-10.0.0.1", true),
             (proxy, "LEASE/leases/kube-system/kube-proxy-one", true),
             (proxy, "LEASE/leases/kube-system/keelson-rollout", false),
@@ -92,8 +108,10 @@ mod tests {
             };
             let path = target.replace("RBAC", RBAC).replace("LEASE", COORDINATION);
             let parts = Vec::from_iter(path.split('/'));
-            let request =
-                RequestAttributes::for_resource("update", (parts[0], "v1", parts[1])).named(parts[2], parts[3]);
+            let request = RequestAttributes {
+                subresource: parts.get(4).copied().unwrap_or_default().into(),
+                ..RequestAttributes::for_resource("update", (parts[0], "v1", parts[1])).named(parts[2], parts[3])
+            };
             assert_eq!(is_own_write(&request, &user, ""), expected, "{name}: {target}");
         }
     }

@@ -2,6 +2,7 @@
 //! access reviews.
 
 pub(crate) mod abac;
+pub mod agent;
 pub mod bootstrap;
 pub mod config;
 pub mod escalation;
@@ -116,6 +117,7 @@ impl Authorizers {
             ChainedAuthorizer::Node if kube_proxy::is_kube_proxy(user) && kube_proxy::allows(attributes) => {
                 AuthorizationDecision::Allow(String::new())
             }
+            ChainedAuthorizer::Node if agent::allows(user, attributes) => AuthorizationDecision::Allow(String::new()),
             ChainedAuthorizer::Node => {
                 let first = self.node.decide(user, attributes);
                 if !matches!(&first, AuthorizationDecision::NoOpinion(reason) if !reason.is_empty()) {
@@ -156,6 +158,7 @@ impl Authorizers {
                 ChainedAuthorizer::AlwaysDeny => {}
                 ChainedAuthorizer::Node
                     if node::node_of(user).is_none()
+                        && agent::node_of_agent(user).is_none()
                         && !gateway::is_gateway(user)
                         && !kube_proxy::is_kube_proxy(user) => {}
                 ChainedAuthorizer::Node | ChainedAuthorizer::Webhook(_) => {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use access::authn::{CREDENTIAL_ID, certificate_id};
+use access::authz::agent::node_of_agent;
 use access::authz::node::node_of;
 use api::Error;
 use daemon::http::TlsPeer;
@@ -78,9 +79,11 @@ fn extra<'a>(user: &'a UserInfo, key: &str) -> Option<&'a str> {
     user.extra.get(key)?.first().map(String::as_str)
 }
 
-/// The node that holds the credential: a kubelet's, or a pod's token.
+/// The node that holds the credential: a kubelet's, an agent's, or a pod's token.
 fn node(user: &UserInfo) -> Option<&str> {
-    node_of(user).or_else(|| extra(user, NODE_NAME))
+    node_of(user)
+        .or_else(|| node_of_agent(user))
+        .or_else(|| extra(user, NODE_NAME))
 }
 
 /// The namespace and name of a ServiceAccount. Without a UID, the user only has the name of one.

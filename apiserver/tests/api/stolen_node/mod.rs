@@ -18,7 +18,7 @@ use super::http::connect;
 use super::workers::{GATEWAY, PROXY};
 use crate::{TestApiServer, TestClient, TestPki};
 
-const CREDENTIALS: [&str; 4] = ["kubelet", "kube-proxy", "gateway", "join token"];
+const CREDENTIALS: [&str; 5] = ["kubelet", "kube-proxy", "gateway", "agent", "join token"];
 
 /// A connection with one of the `CREDENTIALS`.
 struct Caller {
@@ -32,6 +32,7 @@ impl Caller {
             "kubelet" => Some(("system:node:own", "system:nodes")),
             "kube-proxy" => Some(PROXY),
             "gateway" => Some(GATEWAY),
+            "agent" => Some(("system:keelson-agent:own", "keelson:agents")),
             _ => None,
         };
         let files = subject.map(|(user, group)| TestPki::load(server.dir.path()).issue(user, group).certificate);
@@ -96,6 +97,10 @@ fn objects_of(node: &str) -> Vec<Value> {
 
 async fn populate(admin: &TestClient) {
     eventually(admin, GATEWAY_CLASS).await;
+    for definition in keelson_api::definitions() {
+        let plural = definition["spec"]["names"]["plural"].as_str().unwrap();
+        eventually(admin, &format!("/apis/keelson.dev/v1/{plural}")).await;
+    }
     let token = json!({"path": "/api/v1/namespaces/kube-system/secrets", "object": {
         "metadata": {"name": "bootstrap-token-abcdef"}, "type": "bootstrap.kubernetes.io/token",
         "stringData": {"token-id": "abcdef", "token-secret": "0123456789abcdef",

@@ -135,3 +135,14 @@
   changes:
     spec:hostnames: [example.com]
     status:parents: []
+- path: /apis/keelson.dev/v1/nodeagents
+  object: {apiVersion: keelson.dev/v1, kind: NodeAgent, metadata: {name: NODE}, spec: {}}
+  changes:
+    spec:action: {id: a, type: Reboot, operation: a}
+    status:configuration: {revision: a}
+    status:lastAction: {id: a}
+- path: /apis/keelson.dev/v1/nodeoperations
+  object: {apiVersion: keelson.dev/v1, kind: NodeOperation, metadata: {name: NODE}, spec: {type: Reboot, reboot: {nodes: [NODE]}}}
+  changes:
+    spec:cancel: true
+    status:message: a

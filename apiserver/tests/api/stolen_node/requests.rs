@@ -47,6 +47,9 @@ async fn rules_of(admin: &TestClient, kind: &str) -> Vec<Value> {
 async fn discover(admin: &TestClient) -> Vec<ServedResource> {
     let mut rules = vec![
         json!({"resources": ["leases"], "resourceNames": ["keelson-gateway", "keelson-gateway-other", "kube-proxy-other"]}),
+        json!({"resources": ["secrets"], "resourceNames": ["keelson-config"]}),
+        json!({"resources": ["clusterroles"], "resourceNames": ["keelson:config"]}),
+        json!({"resources": ["endpointslices"], "resourceNames": ["kubernetes"]}),
     ];
     let role_rules = rules_of(admin, "roles").await;
     rules.extend(role_rules.clone());

@@ -16,6 +16,11 @@ fn metadata_changes() -> Value {
     })
 }
 
+fn lacks_verb(response: &Value, verb: &str) -> bool {
+    let message = response["message"].as_str().unwrap_or_default();
+    message.contains(&format!("cannot {verb} resource"))
+}
+
 async fn changeable_fields(caller: &mut Caller, admin: &TestClient, path: &str, changes: &Value) -> Vec<String> {
     let (_, stored) = admin.get(path).await;
     let mut fields = Vec::new();
@@ -26,11 +31,14 @@ async fn changeable_fields(caller: &mut Caller, admin: &TestClient, path: &str, 
     {
         let patch = field.rsplit(':').fold(value.clone(), |inner, key| json!({key: inner}));
         let read = |object: &Value| field.split(':').fold(object, |outer, key| &outer[key]).clone();
-        let (code, response) = caller.call(Method::PATCH, &format!("{path}?dryRun=All"), &patch).await;
-        if response["message"]
-            .as_str()
-            .is_some_and(|text| text.contains("cannot patch resource"))
-        {
+        let dry_run = format!("{path}?dryRun=All");
+        let (mut code, mut response) = caller.call(Method::PATCH, &dry_run, &patch).await;
+        if lacks_verb(&response, "patch") {
+            let mut changed = stored.clone();
+            *field.split(':').fold(&mut changed, |outer, key| &mut outer[key]) = value.clone();
+            (code, response) = caller.call(Method::PUT, &dry_run, &changed).await;
+        }
+        if lacks_verb(&response, "update") {
             break;
         }
         // An invalid value would hide that the field can change.
@@ -48,7 +56,7 @@ async fn changeable_fields(caller: &mut Caller, admin: &TestClient, path: &str, 
     fields
 }
 
-/// The requests that succeed, other than patches.
+/// The requests that succeed, other than changes.
 async fn possible_actions(caller: &mut Caller, admin: &TestClient, entry: &Value, name: &str) -> Vec<&'static str> {
     let collection = entry["path"].as_str().unwrap();
     let (_, pod) = admin.get(&format!("/api/v1/namespaces/default/pods/{name}")).await;

@@ -146,6 +146,7 @@ async fn approve(
             "selfnodeclient" => "Auto approving self kubelet client certificate after SubjectAccessReview.",
             "selfnodeserver" => "Auto approving self kubelet server certificate after SubjectAccessReview.",
             "nodeproxy" => "Auto approving kube-proxy client certificate after SubjectAccessReview.",
+            "nodeagent" => "Auto approving keelson-agent client certificate after SubjectAccessReview.",
             "nodegateway" => "Auto approving keelson-gateway client certificate after SubjectAccessReview.",
             _ => "Auto approving kubelet client certificate after SubjectAccessReview.",
         };

@@ -25,6 +25,10 @@ const NODES_GROUP: &str = "system:nodes";
 const PROXY: (&str, &str) = ("system:kube-proxy", "system:node-proxier");
 /// The user and the group of every keelson-gateway.
 const GATEWAY: (&str, &str) = ("system:keelson-gateway", "keelson:gateways");
+/// The user of a node's keelson-agent, up to the node name, and its group on workers.
+const AGENT: (&str, &str) = ("system:keelson-agent:", "keelson:agents");
+/// Control plane nodes issue their agents' certificates themselves.
+const CONTROL_PLANE_AGENTS: &str = "keelson:control-plane-agents";
 /// Groups that bypass RBAC or that every daemon trusts.
 const ADMINISTRATORS: &str = "system:masters";
 const API_SERVERS: &str = "keelson:apiservers";
@@ -173,7 +177,10 @@ pub(crate) fn rejection_reason(request: &CertificateSigningRequest, wanted: &Par
 /// A group that the signer never grants, so that permission to approve cannot be escalated to API server or
 /// administrator.
 fn reserved_group<'a>(signer: &str, wanted: &'a ParsedCsr) -> Option<&'a str> {
-    let is_reserved = |group: &&String| *group == API_SERVERS || (signer == CLIENT_SIGNER && *group == ADMINISTRATORS);
+    let is_reserved = |group: &&String| {
+        [API_SERVERS, CONTROL_PLANE_AGENTS].contains(&group.as_str())
+            || (signer == CLIENT_SIGNER && *group == ADMINISTRATORS)
+    };
     wanted.organizations.iter().find(is_reserved).map(String::as_str)
 }
 
@@ -225,7 +232,7 @@ fn check_kubelet_serving(usages: &BTreeSet<&str>, wanted: &ParsedCsr, from_itsel
     (!from_itself).then_some("the requester is not the node that the certificate is for")
 }
 
-/// Whether this is a valid client request for a daemon that has the same user on every node.
+/// Whether this is a valid client request for exactly this user and group.
 fn is_daemon_request((user, group): (&str, &str), usages: &BTreeSet<&str>, wanted: &ParsedCsr) -> bool {
     wanted.common_name == user
         && wanted.organizations == [group]
@@ -233,8 +240,19 @@ fn is_daemon_request((user, group): (&str, &str), usages: &BTreeSet<&str>, wante
         && usages_match(usages, "client auth")
 }
 
+/// Whether a node requests the client certificate of its own agent.
+fn is_own_agent_request(request: &CertificateSigningRequest, usages: &BTreeSet<&str>, wanted: &ParsedCsr) -> bool {
+    let is_node = request.spec.groups.iter().flatten().any(|group| group == NODES_GROUP);
+    let requester = request.spec.username.as_deref().unwrap_or_default();
+    let Some(node) = requester.strip_prefix(NODE_USER_PREFIX).filter(|_| is_node) else {
+        return false;
+    };
+    let (prefix, group) = AGENT;
+    is_daemon_request((&format!("{prefix}{node}"), group), usages, wanted)
+}
+
 /// The permissions, any one of which auto-approves the request: for a new node's first certificate, a node's renewals,
-/// and its kube-proxy and gateway. Upstream has the first two.
+/// and its kube-proxy, gateway and agent. Upstream has the first two.
 pub(crate) fn approval_permissions(request: &CertificateSigningRequest, wanted: &ParsedCsr) -> &'static [&'static str] {
     let usages = usages(request);
     let is_own = request.spec.username.as_deref() == Some(wanted.common_name.as_str());
@@ -249,6 +267,7 @@ pub(crate) fn approval_permissions(request: &CertificateSigningRequest, wanted: 
         }
         CLIENT_SIGNER if is_daemon_request(PROXY, &usages, wanted) => &["nodeproxy"],
         CLIENT_SIGNER if is_daemon_request(GATEWAY, &usages, wanted) => &["nodegateway"],
+        CLIENT_SIGNER if is_own_agent_request(request, &usages, wanted) => &["nodeagent"],
         _ => &[],
     }
 }
@@ -357,6 +376,7 @@ mod tests {
             (CLIENT_SIGNER, &client, &member("developers"), true),
             (CLIENT_SIGNER, &client, &member("system:masters"), false),
             (CLIENT_SIGNER, &client, &member("keelson:apiservers"), false),
+            (CLIENT_SIGNER, &client, &member(CONTROL_PLANE_AGENTS), false),
             (LEGACY_SIGNER, &client, &member("keelson:apiservers"), false),
             (
                 KUBELET_CLIENT_SIGNER,
@@ -406,6 +426,11 @@ mod tests {
             common_name: "system:node:n".into(),
             ..gateway.clone()
         };
+        let agent = |node: &str, group: &str| ParsedCsr {
+            common_name: format!("{}{node}", AGENT.0),
+            organizations: vec![group.into()],
+            ..ParsedCsr::default()
+        };
         let none: &[&str] = &[];
         for (signer, usages, wanted, itself, others) in [
             (
@@ -421,6 +446,10 @@ mod tests {
             (CLIENT_SIGNER, &client, &proxy, &["nodeproxy"], &["nodeproxy"]),
             (CLIENT_SIGNER, &serving, &proxy, none, none),
             (CLIENT_SIGNER, &client, &gateway, &["nodegateway"], &["nodegateway"]),
+            (CLIENT_SIGNER, &client, &agent("n", AGENT.1), &["nodeagent"], none),
+            (CLIENT_SIGNER, &serving, &agent("n", AGENT.1), none, none),
+            (CLIENT_SIGNER, &client, &agent("other", AGENT.1), none, none),
+            (CLIENT_SIGNER, &client, &agent("n", CONTROL_PLANE_AGENTS), none, none),
             (CLIENT_SIGNER, &client, &disguised, none, none),
             (CLIENT_SIGNER, &client, &administrator, none, none),
             (CLIENT_SIGNER, &client, &node(), none, none),
