@@ -22,9 +22,27 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    pub fn new(
+        node: NodeDescription,
+        client: Client,
+        registry: prometheus::Registry,
+        shutdown: Shutdown,
+    ) -> Result<Self> {
+        let queues = WorkqueueMetrics::new();
+        queues.register(&registry)?;
+        Ok(Self {
+            events: EventRecorder::new(&client, crate::NAME, &node.name),
+            node,
+            client,
+            queues,
+            registry,
+            shutdown,
+        })
+    }
+
     /// The same identity for the code that the agent shares with the `keelson` command.
     pub fn rest(&self) -> Result<ApiClient> {
-        keelson_host::node::client_as("keelson-agent")
+        crate::identity::rest_client()
     }
 
     pub fn queue(&self, name: &str) -> Queue<ObjectKey> {

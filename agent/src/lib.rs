@@ -1,3 +1,63 @@
-//! keelson-agent.
+//! keelson-agent: the daemon behind Keelson's own features.
+//!
+//! [`node`] keeps this host's files and certificates current, and needs neither an API server nor the agent's own
+//! certificate. Everything else starts once [`identity`] has that certificate, and gets a [`Context`].
 
 mod context;
+mod flags;
+mod identity;
+mod legacy;
+mod node;
+mod serving;
+
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result};
+use client::Client;
+use daemon::{Shutdown, notify};
+use keelson_api::node_agent::NodeConfiguration;
+use keelson_host::node::{install, this_node};
+use tokio::sync::watch;
+
+use crate::context::{Context, blocking};
+pub use crate::flags::Flags;
+
+const NAME: &str = "keelson-agent";
+const WATCHDOG_SECONDS: u32 = 30;
+
+/// Runs the daemon until it is stopped or its executable is replaced.
+pub fn main(flags: &Flags) -> ExitCode {
+    daemon::cli::run(NAME, &flags.log, |shutdown| async move {
+        // Nothing is awaited at shutdown. The next start undoes an interrupted change, as after a crash.
+        let outcome = shutdown.run_until(run(flags, &shutdown)).await;
+        outcome.unwrap_or(Ok(()))
+    })
+}
+
+async fn run(flags: &Flags, shutdown: &Shutdown) -> Result<()> {
+    notify::ready_with_watchdog(shutdown, WATCHDOG_SECONDS);
+    let node = this_node().context("this host is not part of a cluster")?;
+    if blocking("update the unit", legacy::update_unit).await {
+        return Ok(());
+    }
+    blocking("recover the credentials", install::recover_credentials).await?;
+    let registry = daemon::metrics::registry();
+    let node_loop = node::start(node.clone(), &registry)?;
+    let connect = async {
+        let target = identity::start(node.clone()).await.user_agent(NAME);
+        let client = Client::new(target.clone())?;
+        target.keep_current(&client, shutdown.clone());
+        let context = Context::new(node, client, registry, shutdown.clone())?;
+        serving::start(&context, &target, flags);
+        node::start_informers(&context, &node_loop.wake);
+        start_features(&context, node_loop.configuration);
+        std::future::pending().await
+    };
+    tokio::select! {
+        outcome = node_loop.task => outcome?,
+        // Not a `ConfigError`, after whose exit status systemd would not restart the agent.
+        outcome = connect => anyhow::Result::<()>::map_err(outcome, |error| anyhow::anyhow!("{error:#}")),
+    }
+}
+
+fn start_features(_context: &Context, _configuration: watch::Receiver<Option<NodeConfiguration>>) {}

@@ -39,7 +39,7 @@ enum Command {
     Init(setup::InitArguments),
     /// View and change the cluster configuration.
     #[command(subcommand)]
-    Config(config::ConfigCommand),
+    Config(ConfigCommand),
     /// Install, join, reconfigure and upgrade the hosts of a cluster configuration over SSH.
     Apply(apply::ApplyArguments),
     /// Move a running kubeadm cluster to Keelson, and back, while its containers keep running.
@@ -98,6 +98,15 @@ enum Command {
     },
 }
 
+#[derive(clap::Subcommand)]
+enum ConfigCommand {
+    #[command(flatten)]
+    Cluster(config::ConfigCommand),
+    /// Run keelson-agent, the daemon that configures this node and renews its certificates. Used by
+    /// keelson-config.service.
+    Agent(keelson_agent::Flags),
+}
+
 fn main() -> ExitCode {
     let invocation::Invocation { cli, json_lists } = daemon::cli::parse();
     let confined = match cli.command {
@@ -109,12 +118,16 @@ fn main() -> ExitCode {
         }
         _ => node::rehearsal::enter(),
     };
+    if let (Command::Config(ConfigCommand::Agent(flags)), Ok(())) = (&cli.command, &confined) {
+        return keelson_agent::main(flags);
+    }
     let dispatch = || match cli.command {
         Command::Pki(command) => pki::run(command),
         Command::Local(command) => local::run(command),
         Command::Preflight(flags) => flags.check_networks().and_then(|()| node::preflight::run()),
         Command::Init(arguments) => setup::init(&arguments).inspect(|()| kubectl::suggest_if_missing()),
-        Command::Config(command) => config::run(&command),
+        Command::Config(ConfigCommand::Cluster(command)) => config::run(&command),
+        Command::Config(ConfigCommand::Agent(_)) => unreachable!("the agent has run above"),
         Command::Apply(arguments) => apply::apply(&arguments),
         Command::Migrate(command) => migrate::run(&command),
         Command::Node(command) => setup::node(&command),

@@ -1,5 +1,6 @@
 //! The daemons as units of a real systemd: start, readiness notification, watchdog, restart and stop.
 
+mod agent;
 mod backup;
 mod cluster_apply;
 mod cluster_config;

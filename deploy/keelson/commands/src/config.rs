@@ -61,9 +61,6 @@ pub enum ConfigCommand {
     Enable,
     /// Bring this node's containerd configuration up to date, and restart containerd if it changed. Pods keep running.
     Containerd,
-    /// Apply changes to this node. Used by keelson-config.service.
-    #[command(hide = true)]
-    Agent,
     /// Print the cluster's nodes and the changes that a file would make, as JSON. Used by `keelson apply`.
     #[command(hide = true)]
     Summary(FileArgument),
@@ -103,7 +100,6 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
             block_on(containerd::update(files::host_environment().cgroup_driver, &registries))??;
             output::line("containerd's configuration is up to date");
         }
-        ConfigCommand::Agent => agent::run()?,
         ConfigCommand::Get => Cluster::open()?.print()?,
         ConfigCommand::Diff(FileArgument { file }) => {
             let cluster = Cluster::open()?;

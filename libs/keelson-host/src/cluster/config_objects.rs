@@ -13,7 +13,7 @@ const KUBE_SYSTEM: &str = "/api/v1/namespaces/kube-system";
 const KUBE_SYSTEM_PATCH: &str = "/api/v1/namespaces/kube-system?fieldManager=keelson";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 /// Marks a Node that has received its labels, so that new ones can be listed cheaply.
-const LABELED: &str = "keelson.dev/labeled";
+pub const LABELED: &str = "keelson.dev/labeled";
 
 /// `config` with the present contents of the ConfigMaps, which can also be edited directly.
 pub async fn with_config_maps(api: &ApiClient, config: &ClusterConfig) -> Result<ClusterConfig> {
@@ -146,13 +146,9 @@ pub async fn update_node(api: &ApiClient, name: &str, old: &NodeSettings, new: &
     Ok(())
 }
 
-pub(crate) fn unlabeled_nodes_path() -> String {
-    format!("/api/v1/nodes?labelSelector=%21{LABELED}")
-}
-
 /// Labels the nodes that have joined since the last call. A kubelet may not give itself labels such as its role.
-pub(crate) async fn label_new_nodes(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
-    let nodes = api.get(&unlabeled_nodes_path()).await?;
+pub async fn label_new_nodes(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
+    let nodes = api.get(&format!("/api/v1/nodes?labelSelector=%21{LABELED}")).await?;
     for name in nodes["items"]
         .as_array()
         .into_iter()

@@ -24,7 +24,8 @@ pub(super) const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 pub(super) const SECRET: &str = "keelson-config";
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
-const ROLE: &str = "keelson:config";
+/// It changes with every write of the configuration.
+pub const ROLE: &str = "keelson:config";
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct Revision {
@@ -123,11 +124,6 @@ pub(super) fn digest(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))
 }
 
-/// Selects the object that changes with every write of the configuration.
-pub(crate) fn watch_path() -> String {
-    format!("{RBAC}/clusterroles?fieldSelector=metadata.name={ROLE}")
-}
-
 /// Empty if the cluster has no configuration, in which case nodes also lack the permission to look for one.
 pub async fn approved_digests(api: &ApiClient) -> Result<BTreeSet<String>> {
     match api.get(&format!("{RBAC}/clusterroles/{ROLE}")).await {
@@ -165,7 +161,7 @@ impl StoredConfig {
         Ok(None)
     }
 
-    pub(crate) fn revision_for(&self, node: &str) -> &Revision {
+    pub fn revision_for(&self, node: &str) -> &Revision {
         let is_released = self.released.iter().any(|name| name == node);
         self.next.as_ref().filter(|_| is_released).unwrap_or(&self.current)
     }
@@ -234,6 +230,9 @@ pub struct NodeReport {
     /// Its files that were edited by hand.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overrides: Vec<String>,
+    /// Whether its agent reports in a NodeAgent too. That of release 0.3.0 does not.
+    #[serde(default, rename = "nodeAgent")]
+    pub has_node_agent: bool,
     /// For the diagnosis.
     #[serde(skip_deserializing)]
     pub units: BTreeMap<String, diagnosis::UnitState>,

@@ -29,7 +29,7 @@ const WATCHED_NODES: usize = 5;
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Whether a change concerns a node's files, certificates or daemons.
-pub(crate) fn affects(old: &ClusterConfig, new: &ClusterConfig, node: &NodeDescription) -> bool {
+pub fn affects(old: &ClusterConfig, new: &ClusterConfig, node: &NodeDescription) -> bool {
     let host = HostEnvironment::default();
     NodeFiles::new(old, node, &host) != NodeFiles::new(new, node, &host)
         || old.components.gateway != new.components.gateway

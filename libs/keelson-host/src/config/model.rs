@@ -88,7 +88,7 @@ pub struct ClusterConfig {
 }
 
 /// Goes up with each release that adds keys. Release 0.2.0 has 0.
-pub(crate) const SCHEMA_LEVEL: u32 = 2;
+pub const SCHEMA_LEVEL: u32 = 2;
 
 impl ClusterConfig {
     /// The lowest [`SCHEMA_LEVEL`] at which a node can read this configuration.

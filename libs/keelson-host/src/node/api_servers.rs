@@ -21,10 +21,11 @@ use crate::system::{block_on, output, report};
 const PKI_DIR: &str = "/etc/kubernetes/pki";
 const ADMIN_KUBECONFIGS: [&str; 2] = ["admin.kubeconfig", "emergency.kubeconfig"];
 /// The kubelet is last: its file is compared with the membership, so an interrupted update is repeated.
-const DAEMONS: [&str; 5] = [
+const DAEMONS: [&str; 6] = [
     "kube-scheduler",
     "kube-controller-manager",
     "keelson-gateway",
+    crate::pki::AGENT,
     "kube-proxy",
     "kubelet",
 ];

@@ -86,16 +86,16 @@ impl JoinBundle {
         let certificate = |name: &str| {
             pki::CertificateInfo::from_pem(text(name)?).with_context(|| format!("{name}: not a certificate"))
         };
-        let issued = |name: &&String| name.ends_with(".crt") && !name.ends_with("ca.crt");
+        let issued = |name: &&String| {
+            (name.ends_with(".crt") && !name.ends_with("ca.crt")) || **name == pki::certificate_file(pki::AGENT)
+        };
         for name in self.credentials.keys().filter(issued) {
-            let authority = format!(
-                "{}.crt",
-                pki::CaKind::for_file(name.trim_end_matches(".crt")).file_stem()
-            );
+            let stem = name.rsplit_once('.').map_or("", |(stem, _)| stem);
+            let authority = format!("{}.crt", pki::CaKind::for_file(stem).file_stem());
             let (own, authority) = (certificate(name)?, certificate(&authority)?);
             ensure!(authority.signed(&own), "{name}: not signed by the cluster's CA");
             ensure!(
-                own.has_key(text(&name.replace(".crt", ".key"))?),
+                own.has_key(text(&format!("{stem}.key"))?),
                 "{name}: does not match its private key"
             );
         }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::bundle::NodeDescription;
 use super::gateway::GATEWAY;
 use crate::cluster::api::{ApiClient, ApiCredentials};
-use crate::pki::kubeconfig;
+use crate::pki::{self, AGENT, kubeconfig};
 use crate::system::output;
 
 const CSR_PATH: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
@@ -23,6 +23,8 @@ const PENDING_NOTICE_DELAY: Duration = Duration::from_secs(5);
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for the optional gateway certificate, which older clusters never issue.
 const GATEWAY_SIGNING_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much longer than the others the agent's certificate may take. An older controller manager never approves it.
+const AGENT_SIGNING_GRACE: Duration = Duration::from_secs(2);
 /// The name of the cluster in kubeconfigs.
 const CLUSTER_NAME: &str = "keelson";
 
@@ -35,7 +37,7 @@ pub(crate) struct IssuedCertificate {
 struct CsrParams<'a> {
     signer: &'static str,
     user: &'a str,
-    group: &'static str,
+    group: &'a str,
     dns_names: &'a [&'a str],
     addresses: &'a [IpAddr],
 }
@@ -50,6 +52,29 @@ pub(crate) async fn request_node_client_certificate(api: &ApiClient, name: &str)
         addresses: &[],
     };
     request_certificate(api, name, &wanted).await
+}
+
+/// Requests the client certificate of a worker's agent, with the node's credentials.
+pub(crate) async fn request_agent_certificate(api: &ApiClient, node: &str) -> Result<IssuedCertificate> {
+    let spec = pki::agent_spec(node, false);
+    let wanted = CsrParams {
+        signer: "kubernetes.io/kube-apiserver-client",
+        user: &spec.common_name,
+        group: spec.organization.as_deref().unwrap_or_default(),
+        dns_names: &[],
+        addresses: &[],
+    };
+    request_certificate(api, node, &wanted).await
+}
+
+pub(crate) fn agent_files(issued: &IssuedCertificate, servers: &[String]) -> [(String, Vec<u8>); 3] {
+    let urls = Vec::from_iter(servers.iter().map(|server| format!("https://{server}")));
+    let config = kubeconfig::referencing(CLUSTER_NAME, &urls, AGENT);
+    [
+        (pki::certificate_file(AGENT), issued.certificate.clone().into()),
+        (format!("{AGENT}.key"), issued.key.clone().into()),
+        (format!("{AGENT}.kubeconfig"), format!("{config:#}\n").into()),
+    ]
 }
 
 /// Requests the remaining credentials of a worker node, authenticating to `servers` with `client`.
@@ -83,15 +108,19 @@ pub(crate) async fn node_credentials(
         dns_names: &[],
         addresses: &[],
     };
-    let (needed, gateway) = tokio::join!(
-        async {
-            tokio::try_join!(
-                request_certificate(&api, name, &serving),
-                request_certificate(&api, name, &proxy)
-            )
-        },
-        tokio::time::timeout(GATEWAY_SIGNING_TIMEOUT, request_certificate(&api, name, &gateway)),
-    );
+    let others = async {
+        tokio::join!(
+            async {
+                tokio::try_join!(
+                    request_certificate(&api, name, &serving),
+                    request_certificate(&api, name, &proxy)
+                )
+            },
+            tokio::time::timeout(GATEWAY_SIGNING_TIMEOUT, request_certificate(&api, name, &gateway)),
+        )
+    };
+    let ((needed, gateway), agent) =
+        join_optional(others, request_agent_certificate(&api, name), AGENT_SIGNING_GRACE).await;
     let (serving, proxy) = needed?;
     let mut files = BTreeMap::from([("ca.crt".to_owned(), authority.as_bytes().to_vec())]);
     // Both daemons share the serving certificate, and each has its own client certificate.
@@ -115,7 +144,24 @@ pub(crate) async fn node_credentials(
             "{GATEWAY} has no certificate ({error:#}); run `keelson pki renew` to request it again"
         )),
     }
+    // Otherwise the agent requests it again, and reports if that fails.
+    if let Some(Ok(issued)) = agent {
+        files.extend(agent_files(&issued, servers));
+    }
     Ok(files)
+}
+
+/// Runs both, and gives up on `optional` once `needed` has been finished for `grace`.
+async fn join_optional<N, O>(
+    needed: impl Future<Output = N>,
+    optional: impl Future<Output = O>,
+    grace: Duration,
+) -> (N, Option<O>) {
+    tokio::pin!(needed, optional);
+    tokio::select! {
+        first = &mut needed => (first, tokio::time::timeout(grace, optional).await.ok()),
+        first = &mut optional => (needed.await, Some(first)),
+    }
 }
 
 /// The gateway's files, written all or none. Its kubeconfig embeds the credentials, because systemd passes the same set
@@ -225,6 +271,14 @@ fn issued_certificate(response: &Value) -> Result<Option<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn optional_request_that_stays_pending_is_given_up() {
+        let never = std::future::pending::<()>();
+        assert_eq!(join_optional(async { 1 }, never, Duration::ZERO).await, (1, None));
+        let slower = tokio::task::yield_now();
+        assert_eq!(join_optional(async { 1 }, slower, SIGNING_TIMEOUT).await, (1, Some(())));
+    }
 
     #[test]
     fn csr_status_is_pending_issued_or_denied() {

@@ -24,7 +24,7 @@ const KUBELET_PORT: u16 = 10250;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Starts the threads, which run until the process ends. `own` is this node's name.
-pub(crate) fn start(own: String) {
+pub fn start(own: String) {
     std::thread::spawn(fence_devices::check_regularly);
     std::thread::spawn(move || {
         let watches = Watches::new();

@@ -149,7 +149,7 @@ fn write(edits: &[FileEdit]) -> Result<()> {
 }
 
 /// Sets the file modes of the hardened profile, if it is in use.
-pub(crate) fn restrict_modes() -> Result<()> {
+pub fn restrict_modes() -> Result<()> {
     if Path::new(TMPFILES_FILE).exists() {
         host::run("systemd-tmpfiles", &["--create", TMPFILES_FILE])?;
     }
@@ -193,7 +193,7 @@ pub fn uninstall(machine: &NodeDescription) -> Result<()> {
 }
 
 /// Changes a running node.
-pub(crate) fn change(machine: &NodeDescription, revision: &Revision) -> Result<()> {
+pub fn change(machine: &NodeDescription, revision: &Revision) -> Result<()> {
     let old = applied()?.unwrap_or_default().config;
     if revision.config.components.pod_network && !old.components.pod_network {
         preflight::check_no_other_network()?;
@@ -242,7 +242,7 @@ fn check_api_access(node: &NodeDescription, edits: &[FileEdit]) -> Result<()> {
 }
 
 /// Undoes a change that failed or was interrupted.
-pub(crate) fn recover(machine: &NodeDescription) -> Result<()> {
+pub fn recover(machine: &NodeDescription) -> Result<()> {
     let restarted = match restore_files()? {
         Some(edits) => restart(machine, &applied()?.unwrap_or_default().config, &edits),
         None => Ok(()),

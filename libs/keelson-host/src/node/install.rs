@@ -111,10 +111,12 @@ pub fn refresh(mut bundle: JoinBundle) -> Result<()> {
 }
 
 /// Writes the bundle's credentials where the daemons and systemd read them. Returns whether any certificate or key
-/// changed.
+/// changed, except the agent's, which needs no restart.
 pub fn install_credentials(bundle: &JoinBundle) -> Result<bool> {
     let changed = credentials::replace(&Path::new(CONFIG_DIR).join("pki"), &bundle.credentials)?;
-    Ok(changed.iter().any(|name| !name.ends_with(".kubeconfig")))
+    Ok(changed
+        .iter()
+        .any(|name| !name.ends_with(".kubeconfig") && !name.starts_with(crate::pki::AGENT)))
 }
 
 /// Completes an [`install_credentials`] that a crash interrupted.

@@ -12,7 +12,7 @@ use crate::system::unit_properties;
 pub const NEEDRESTART_FILE: &str = "/etc/needrestart/conf.d/keelson.conf";
 
 /// Called regularly, because needrestart may be installed later. An existing file is the operator's to edit.
-pub(crate) fn exclude_from_needrestart() -> Result<()> {
+pub fn exclude_from_needrestart() -> Result<()> {
     let path = Path::new(NEEDRESTART_FILE);
     if path.exists() || !path.parent().is_some_and(Path::is_dir) {
         return Ok(());

@@ -5,6 +5,7 @@
 //! a [`bundle::JoinBundle`], which this module installs.
 
 pub mod agent;
+pub mod agent_identity;
 pub mod api_servers;
 pub mod bootstrap;
 pub mod bundle;
@@ -17,7 +18,7 @@ pub mod fencing;
 pub mod files;
 pub mod gateway;
 pub mod host_state;
-pub(crate) mod http_proxy;
+pub mod http_proxy;
 pub mod install;
 pub mod library_updates;
 pub mod maintenance;
@@ -30,7 +31,6 @@ pub mod rehearsal_volumes;
 pub mod renewal;
 pub mod services;
 pub mod token_join;
-mod unit_monitor;
 pub mod units;
 pub mod unused_volumes;
 mod watches;

@@ -319,6 +319,12 @@ impl NodeList {
     /// Renews every certificate and returns this node's credentials.
     pub fn renew(&self, now: OffsetDateTime) -> Result<JoinBundle> {
         let first = self.local_node().context("the node list is empty")?;
+        // An earlier release has not issued it.
+        pki::ensure(
+            &self.pki(),
+            &[pki::agent_spec(&first.name, first.raft_id.is_some())],
+            now,
+        )?;
         pki::renew(&self.pki(), now)?;
         let folder = self.pki().join(&first.name);
         JoinBundle::collect(first, &folder)
@@ -399,10 +405,15 @@ pub fn sync_node_list(node_list: &mut NodeList) -> Result<Result<()>> {
     if node_list.is_empty() {
         return Ok(Ok(()));
     }
-    let synced = block_on(async {
-        let api = node_list.api()?;
-        anyhow::Ok((nodes::list(&api).await?, load_balancing::api_address(&api).await?))
-    })?;
+    match node_list.api() {
+        Ok(api) => sync_node_list_with(node_list, &api),
+        Err(error) => Ok(Err(error)),
+    }
+}
+
+/// Like [`sync_node_list`], with other credentials than the administrator's.
+pub fn sync_node_list_with(node_list: &mut NodeList, api: &ApiClient) -> Result<Result<()>> {
+    let synced = block_on(async { anyhow::Ok((nodes::list(api).await?, load_balancing::api_address(api).await?)) })?;
     match synced {
         Ok((nodes, virtual_address)) => {
             node_list.merge_cluster_nodes(&nodes);

@@ -3,10 +3,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use daemon::backoff::BackoffSchedule;
 use time::OffsetDateTime;
 
 use super::bundle::{JoinBundle, NodeDescription};
@@ -20,7 +18,7 @@ use crate::cluster::ca_rotation;
 use crate::pki;
 use crate::pki::rotation::SharedKeyFiles;
 use crate::system::timer::SystemdTimer;
-use crate::system::{block_on, host, output};
+use crate::system::{block_on, output};
 
 /// The daily check for certificates that are due for renewal.
 pub const TIMER: SystemdTimer = SystemdTimer {
@@ -29,44 +27,12 @@ pub const TIMER: SystemdTimer = SystemdTimer {
     timer: include_str!("../../../../deploy/systemd/keelson-renew.timer"),
 };
 
-const FIRST_RETRY: Duration = Duration::from_secs(15);
-
 /// The configured lifetime of certificates.
 pub fn lifetime() -> Result<pki::Lifetime> {
     Ok(super::files::applied()?
         .unwrap_or_default()
         .config
         .certificate_lifetime())
-}
-
-/// Starts the renewals that cannot wait for [`TIMER`]. A failed one backs off, except around the expiry.
-#[derive(Default)]
-pub(crate) struct UrgentRenewals {
-    attempts: u32,
-    last_start: Option<Instant>,
-}
-
-impl UrgentRenewals {
-    pub fn start_if_due(&mut self) -> Result<()> {
-        let pki = Path::new(CONFIG_DIR).join("pki");
-        let (_, left) = next_to_expire(&pki, OffsetDateTime::now_utc())?;
-        let lifetime = lifetime()?;
-        // After an interrupted renewal, short certificates that are still in use may expire before the timer runs.
-        let is_needed = lifetime.is_urgent(left) || (lifetime.is_configured() && units::any_has_stale_credentials());
-        // An operator who has disabled the timer manages the certificates.
-        if !is_needed || !TIMER.is_enabled() {
-            *self = Self::default();
-            return Ok(());
-        }
-        let longest = (lifetime.duration().min(left.abs()) / 25_u8).min(time::Duration::HOUR);
-        let delay = BackoffSchedule::new(FIRST_RETRY, longest.unsigned_abs()).delay_after(self.attempts);
-        if self.last_start.is_some_and(|start| start.elapsed() < delay) {
-            return Ok(());
-        }
-        self.attempts += 1;
-        self.last_start = Some(Instant::now());
-        host::run("systemctl", &["start", "--no-block", TIMER.name]).map(drop)
-    }
 }
 
 /// Renews this node's certificates if one expires soon or the cluster's CAs have changed.
@@ -189,14 +155,16 @@ pub fn own_certificates(directory: &Path) -> Result<Vec<(PathBuf, pki::Certifica
 }
 
 /// The daemon certificate that expires first, and its remaining lifetime.
-fn next_to_expire(directory: &Path, now: OffsetDateTime) -> Result<(String, time::Duration)> {
+pub fn next_to_expire(directory: &Path, now: OffsetDateTime) -> Result<(String, time::Duration)> {
     let client = client_file(directory);
     let is_used = |name: &str| client == csr::KUBELET_CLIENT || !name.ends_with("-client");
     let all = own_certificates(directory)?
         .into_iter()
         .filter_map(|(path, certificate)| {
             let name = path.file_stem()?.to_string_lossy().into_owned();
-            let is_ours = !certificate.is_authority && (is_used(&name) || name == pki::FRONT_PROXY_CLIENT);
+            // The agent replaces its own if a renewal leaves it out, which would otherwise be repeated in vain.
+            let is_ours =
+                !certificate.is_authority && name != pki::AGENT && (is_used(&name) || name == pki::FRONT_PROXY_CLIENT);
             is_ours.then_some((name, certificate.not_after - now))
         });
     all.min_by_key(|(_, left)| *left)

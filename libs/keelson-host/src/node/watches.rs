@@ -1,4 +1,4 @@
-//! Wakes the agent when an object changes.
+//! Wakes the fencing loop when an object changes.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::files::{self, read_key, read_optional, write_private};
-use super::plan::FRONT_PROXY_CLIENT;
+use super::plan::{FRONT_PROXY_CLIENT, certificate_file};
 use super::{CertificateInfo, CertificateSpec, Error, Lifetime};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -129,19 +129,28 @@ impl CertificateAuthority {
         self.certificate.signed(certificate)
     }
 
-    /// Issues `spec` with a new key and writes `<file>.key` and `<file>.crt` under `dir`. A component uses one
+    /// Issues `spec` with a new key and writes both files under `dir`. A component uses one
     /// certificate as both server and client.
     pub(super) fn issue(&self, dir: &Path, spec: &CertificateSpec, now: OffsetDateTime) -> Result<(), Error> {
-        let path = dir.join(format!("{}.crt", spec.file));
-        let issue = |source| Error::Issue {
+        let path = dir.join(certificate_file(&spec.file));
+        let (certificate, key) = self.sign(spec, self.lifetime, now).map_err(|source| Error::Issue {
             path: path.clone(),
             source,
-        };
-        let key = KeyPair::generate().map_err(issue)?;
-        let params = parameters(spec, self.lifetime, now).map_err(issue)?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(issue)?;
-        write_private(&path.with_extension("key"), key.serialize_pem().as_bytes())?;
-        write_private(&path, (certificate.pem() + &self.cross).as_bytes())
+        })?;
+        write_private(&path.with_extension("key"), key.as_bytes())?;
+        write_private(&path, certificate.as_bytes())
+    }
+
+    /// The certificate chain and the new key, in PEM format.
+    pub(crate) fn sign(
+        &self,
+        spec: &CertificateSpec,
+        lifetime: Lifetime,
+        now: OffsetDateTime,
+    ) -> Result<(String, String), rcgen::Error> {
+        let key = KeyPair::generate()?;
+        let certificate = parameters(spec, lifetime, now)?.signed_by(&key, &self.issuer)?;
+        Ok((certificate.pem() + &self.cross, key.serialize_pem()))
     }
 }
 

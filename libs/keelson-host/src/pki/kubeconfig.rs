@@ -66,11 +66,11 @@ fn to_sec1(pem: &str) -> Option<String> {
     Some(super::key_formats::encode_pem("EC PRIVATE KEY", &der))
 }
 
-/// A kubeconfig that references `ca.crt`, `<user>.crt` and `<user>.key` in its directory, so that renewed certificates
+/// A kubeconfig that references `ca.crt` and the files of `user` in its directory, so that renewed certificates
 /// are picked up.
 pub(crate) fn referencing(cluster: &str, servers: &[String], user: &str) -> Value {
     let credentials = json!({
-        "client-certificate": format!("{user}.crt"),
+        "client-certificate": super::certificate_file(user),
         "client-key": format!("{user}.key"),
     });
     document(

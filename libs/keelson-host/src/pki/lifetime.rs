@@ -45,16 +45,16 @@ impl Lifetime {
         update_private(&dir.join(FILE), text.unwrap_or_default().as_bytes())
     }
 
-    pub(crate) fn is_configured(self) -> bool {
+    pub fn is_configured(self) -> bool {
         self.0.is_some()
     }
 
-    pub(crate) fn duration(self) -> Duration {
+    pub fn duration(self) -> Duration {
         self.0.unwrap_or(DEFAULT)
     }
 
     /// Whether a certificate with this much time left is renewed.
-    pub(crate) fn is_due(self, left: Duration) -> bool {
+    pub fn is_due(self, left: Duration) -> bool {
         left <= self.renew_before() || self.is_exceeded_by(left)
     }
 
@@ -72,11 +72,6 @@ impl Lifetime {
     /// Whether a renewal is worth a short outage of the API.
     pub(crate) fn is_overdue(self, left: Duration) -> bool {
         left <= Duration::days(7).min(self.duration() / 4)
-    }
-
-    /// Whether a renewal is due that cannot be left to the daily timer.
-    pub(crate) fn is_urgent(self, left: Duration) -> bool {
-        self.is_exceeded_by(left) || self.is_late(left) || left <= self.renew_before().min(TIMER_PERIOD)
     }
 
     fn renew_before(self) -> Duration {
@@ -102,19 +97,18 @@ mod tests {
             (default, days(3650), ""),
             (default, days(31), ""),
             (default, days(29), "reissued due"),
-            (default, days(27), "reissued due urgent late"),
-            (default, days(7), "reissued due urgent late overdue"),
-            (hour, days(300), "reissued due urgent"),
+            (default, days(27), "reissued due late"),
+            (default, days(7), "reissued due late overdue"),
+            (hour, days(300), "reissued due"),
             (hour, minutes(61), ""),
             (hour, minutes(40), "reissued"),
-            (hour, minutes(30), "reissued due urgent"),
-            (hour, minutes(15), "reissued due urgent overdue"),
-            (hour, minutes(9), "reissued due urgent late overdue"),
+            (hour, minutes(30), "reissued due"),
+            (hour, minutes(15), "reissued due overdue"),
+            (hour, minutes(9), "reissued due late overdue"),
         ] {
             let states = [
                 ("reissued", lifetime.is_reissued(left)),
                 ("due", lifetime.is_due(left)),
-                ("urgent", lifetime.is_urgent(left)),
                 ("late", lifetime.is_late(left)),
                 ("overdue", lifetime.is_overdue(left)),
             ];

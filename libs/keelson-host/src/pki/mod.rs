@@ -26,9 +26,9 @@ pub use certificate::CertificateInfo;
 pub use directories::ensure_cluster;
 pub(crate) use directories::{copy_keys, replace_shared_keys, shared_keys};
 pub use files::write_private;
-pub(crate) use lifetime::Lifetime;
-pub use plan::{ApiNames, PkiCluster, PkiNode};
-pub(crate) use plan::{CertificateSpec, DOMAIN, FRONT_PROXY_CLIENT, SERVICE_CIDR};
+pub use lifetime::Lifetime;
+pub use plan::{AGENT, ApiNames, PkiCluster, PkiNode};
+pub(crate) use plan::{CertificateSpec, DOMAIN, FRONT_PROXY_CLIENT, SERVICE_CIDR, agent_spec, certificate_file};
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -108,7 +108,7 @@ fn ensure_one(
     spec: &CertificateSpec,
     now: OffsetDateTime,
 ) -> Result<(PathBuf, IssueOutcome), Error> {
-    let path = dir.join(format!("{}.crt", spec.file));
+    let path = dir.join(certificate_file(&spec.file));
     let key = path.with_extension("key");
     let good = key.exists()
         && match CertificateInfo::read_optional(&path)? {
@@ -166,7 +166,7 @@ pub fn list(dir: &Path) -> Result<Vec<(PathBuf, CertificateInfo)>, Error> {
     // Cross-signed CA certificates duplicate the CA.
     let is_one = |path: &PathBuf| {
         let name = path.to_string_lossy();
-        name.ends_with(".crt") && !name.ends_with("-cross.crt")
+        (name.ends_with(".crt") && !name.ends_with("-cross.crt")) || path.ends_with(certificate_file(AGENT))
     };
     paths.retain(is_one);
     paths.sort();

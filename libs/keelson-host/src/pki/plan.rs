@@ -9,7 +9,7 @@ pub const SERVICE_CIDR: &str = "10.96.0.0/16";
 /// A certificate to issue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CertificateSpec {
-    /// Its path in the certificate directory, without `.crt`.
+    /// Its path in the certificate directory, without the extension.
     pub file: String,
     /// The Kubernetes user.
     pub common_name: String,
@@ -82,7 +82,9 @@ impl Default for ApiNames {
 /// The control plane daemons that are clients of the API server.
 pub const CONTROL_PLANE_CLIENTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
 /// The daemons that run on every node.
-pub const NODE_CLIENTS: [&str; 3] = ["kubelet", "kube-proxy", "keelson-gateway"];
+pub const NODE_CLIENTS: [&str; 4] = ["kubelet", "kube-proxy", "keelson-gateway", AGENT];
+/// The file stem of the agent's credentials.
+pub const AGENT: &str = "keelson-agent";
 /// The file stem and user of the certificate with which an API server asserts a user's identity to extension API
 /// servers.
 pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
@@ -137,6 +139,7 @@ impl PkiCluster {
                 "system:keelson-gateway",
                 Some("keelson:gateways"),
             ));
+            specs.push(agent_spec(&node.name, node.control_plane));
         }
         specs
     }
@@ -178,6 +181,23 @@ impl PkiCluster {
         spec.addresses.extend(virtual_address);
         spec
     }
+}
+
+/// The agent serves with the kubelet's certificate, so its own is only a client's.
+pub(crate) fn agent_spec(node: &str, control_plane: bool) -> CertificateSpec {
+    let group = if control_plane {
+        "keelson:control-plane-agents"
+    } else {
+        "keelson:agents"
+    };
+    client_spec(&format!("{node}/{AGENT}"), &format!("system:{AGENT}:{node}"), group)
+}
+
+/// The certificate's file for a file stem. The agent's does not end in `.crt`: after a rollback, release 0.3.0 would find
+/// it due, and never renew it.
+pub(crate) fn certificate_file(stem: &str) -> String {
+    let is_agents = stem.rsplit('/').next() == Some(AGENT);
+    format!("{stem}.{}", if is_agents { "pem" } else { "crt" })
 }
 
 /// A client-only certificate.

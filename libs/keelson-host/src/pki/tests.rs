@@ -54,6 +54,11 @@ fn plans_one_certificate_for_each_component_on_each_node() {
                 "system:keelson-gateway",
                 Some("keelson:gateways")
             ),
+            (
+                "one/keelson-agent",
+                "system:keelson-agent:one",
+                Some("keelson:control-plane-agents")
+            ),
             ("two/kubelet", "system:node:two", Some("system:nodes")),
             ("two/kube-proxy", "system:kube-proxy", Some("system:node-proxier")),
             (
@@ -61,6 +66,7 @@ fn plans_one_certificate_for_each_component_on_each_node() {
                 "system:keelson-gateway",
                 Some("keelson:gateways")
             ),
+            ("two/keelson-agent", "system:keelson-agent:two", Some("keelson:agents")),
         ]
     );
     let apiserver = &specs[3];

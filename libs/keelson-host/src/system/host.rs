@@ -32,6 +32,8 @@ fn run_from(directory: Option<&str>, program: &str, arguments: &[&str], input: &
     }
     let mut child = command
         .args(arguments)
+        // systemd logs a warning for each notification from a child of the agent.
+        .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use diagnosis::UnitState;
-
-use super::bundle::NodeDescription;
-use super::gateway::{self, GATEWAY};
-use super::units::LEADER_ELECTED_UNITS;
-use crate::system::host;
+use keelson_host::node::bundle::NodeDescription;
+use keelson_host::node::gateway::{self, GATEWAY};
+use keelson_host::node::units::LEADER_ELECTED_UNITS;
+use keelson_host::system::host;
 
 /// An upgrade or a renewal restarts a daemon within this time.
 const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
@@ -16,13 +15,13 @@ const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub struct UnitMonitor {
+pub(super) struct UnitMonitor {
     inactive_since: BTreeMap<&'static str, Instant>,
     checked_at: Option<Instant>,
 }
 
 impl UnitMonitor {
-    pub fn states(&mut self, machine: &NodeDescription) -> BTreeMap<String, UnitState> {
+    pub(super) fn states(&mut self, machine: &NodeDescription) -> BTreeMap<String, UnitState> {
         let elected = LEADER_ELECTED_UNITS.iter().filter(|_| machine.raft_id.is_some());
         let units = Vec::from_iter(elected.copied().chain([GATEWAY]));
         let arguments = [&["show", "--value", "--property=ActiveState"], units.as_slice()].concat();
@@ -41,7 +40,7 @@ impl UnitMonitor {
     }
 
     /// An inactive unit is checked again after a tenth of the time that it has been inactive, within limits.
-    pub fn is_recheck_due(&self, now: Instant) -> bool {
+    pub(super) fn is_recheck_due(&self, now: Instant) -> bool {
         let (Some(since), Some(checked_at)) = (self.inactive_since.values().max(), self.checked_at) else {
             return false;
         };
