@@ -46,6 +46,7 @@ const REPORTED_ELSEWHERE: [&str; 3] = ["APIServerUnreachable", "NodeNotReady", "
 /// gateway, a firewall or an older kube-proxy. `keelson status` on that node fails for a stopped unit.
 const INCONCLUSIVE: [&str; 3] = ["DaemonRefusesProbe", "NoGatewayHeartbeat", "NoKubeProxyHeartbeat"];
 
+const AGENT_UNIT: &str = "keelson-config";
 /// The prefix of the systemd status text of a daemon with a persistent failure.
 const FAILURE_STATUS_PREFIX: &str = "fails: ";
 
@@ -152,7 +153,10 @@ fn report_units(machine: &NodeDescription) -> usize {
             ),
         }
     }
-    problem_count + report_gateway()
+    problem_count += report_gateway();
+    // The section on the cluster configuration counts a stopped agent.
+    print_unit(AGENT_UNIT, &unit_state(AGENT_UNIT).0);
+    problem_count
 }
 
 /// A unit's `ActiveState`, and whether it is active.
@@ -535,7 +539,7 @@ fn report_certificates(now: OffsetDateTime) -> Result<usize> {
 }
 
 fn report_warnings(machine: &NodeDescription) {
-    let units = units::required_units(machine).into_iter().chain([GATEWAY]);
+    let units = units::required_units(machine).into_iter().chain([GATEWAY, AGENT_UNIT]);
     let units: Vec<String> = units.map(|unit| format!("--unit={unit}")).collect();
     let mut arguments = vec![
         "--no-pager",

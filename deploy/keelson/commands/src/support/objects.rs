@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 /// The name and API path of each collected list.
-pub const LISTS: [(&str, &str); 12] = [
+pub const LISTS: [(&str, &str); 14] = [
     ("nodes", "/api/v1/nodes"),
     ("pods", "/api/v1/pods"),
     ("events", "/api/v1/events"),
@@ -19,6 +19,8 @@ pub const LISTS: [(&str, &str); 12] = [
         "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations",
     ),
     ("apiservices", "/apis/apiregistration.k8s.io/v1/apiservices"),
+    ("nodeagents", "/apis/keelson.dev/v1/nodeagents"),
+    ("nodeoperations", "/apis/keelson.dev/v1/nodeoperations"),
 ];
 /// The maximum number of objects per list.
 pub const LIST_LIMIT: u32 = 500;

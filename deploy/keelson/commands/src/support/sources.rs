@@ -17,7 +17,7 @@ const COMMAND_TIMEOUT_SECONDS: &str = "20";
 /// Larger files are not collected.
 const MAX_FILE_SIZE: u64 = 1 << 20;
 const PKI_DIR: &str = "/etc/kubernetes/pki";
-/// The units of the `keelson` command itself.
+/// The units that run the `keelson` executable.
 const SERVICES: [&str; 4] = ["keelson-backup", "keelson-config", "keelson-manifests", "keelson-renew"];
 
 pub struct BundleFile {
@@ -75,13 +75,14 @@ const FILES: [&str; 8] = [
     "/etc/containerd/config.toml",
 ];
 /// The daemons' metrics ports.
-const METRICS_PORTS: [(&str, u16); 6] = [
+const METRICS_PORTS: [(&str, u16); 7] = [
     ("kube-apiserver", 6443),
     ("kube-controller-manager", 10257),
     ("kube-scheduler", 10259),
     ("kubelet", 10250),
     ("kube-proxy", 10249),
     ("keelson-gateway", 10254),
+    ("keelson-agent", node::agent::PORT),
 ];
 
 /// All files, collected lazily.
