@@ -225,6 +225,32 @@ groups:
         annotations:
           summary: 'The restore of PersistentVolumeClaim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} fails or makes no progress.'
 
+      # A setup stops the agent for minutes, and pods do not depend on it.
+      - alert: KeelsonAgentDown
+        expr: up{job="keelson-agent"} == 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'keelson-agent on {{ $labels.instance }} is down.'
+
+      # A rollout undoes a failed revision by itself.
+      - alert: KeelsonConfigurationFails
+        expr: keelson_agent_configuration_failed == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} cannot apply the cluster configuration.'
+
+      - alert: KeelsonRenewalLate
+        expr: keelson_agent_renewal_late == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The certificates of {{ $labels.instance }} should have been renewed by now.'
+
       # A node may run without a gateway on purpose.
       - alert: KeelsonGatewayDown
         expr: up{job="keelson-gateway"} == 0 and max_over_time(up{job="keelson-gateway"}[6h]) == 1

@@ -79,3 +79,12 @@ scrape_configs:
       - source_labels: [__address__]
         replacement: $1:10254
         target_label: __address__
+
+  - job_name: keelson-agent
+    scheme: https
+    tls_config: *tls
+    file_sd_configs: *nodes
+    relabel_configs:
+      - source_labels: [__address__]
+        replacement: $1:10261
+        target_label: __address__

@@ -78,3 +78,18 @@ tests:
           - {labels: '{alertname="KeelsonVolumeVerificationOverdue", persistentvolume="late"}', value: 1}
           - {labels: '{alertname="KeelsonVolumeRestoreStuck", persistentvolume="stalled"}', value: 1}
           - {labels: '{alertname="KeelsonVolumeRestoreStuck", persistentvolume="failing"}', value: 1}
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="keelson-agent", instance="healthy"}', values: 1+0x59 0+0x10}
+      - {series: 'keelson_agent_configuration_failed{instance="healthy"}', values: 0+0x59 1+0x10}
+      - {series: 'keelson_agent_renewal_late{instance="healthy"}', values: 0+0x59 1+0x10}
+      - {series: 'up{job="keelson-agent", instance="stopped"}', values: 0+0x70}
+      - {series: 'keelson_agent_configuration_failed{instance="failing"}', values: 1+0x70}
+      - {series: 'keelson_agent_renewal_late{instance="late"}', values: 1+0x70}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="KeelsonAgentDown", instance="stopped"}', value: 1}
+          - {labels: '{alertname="KeelsonConfigurationFails", instance="failing"}', value: 1}
+          - {labels: '{alertname="KeelsonRenewalLate", instance="late"}', value: 1}

@@ -49,6 +49,7 @@ fn every_metric_in_use_is_exported_by_a_daemon() {
         "kubelet",
         "kube-proxy",
         "gateway",
+        "agent",
     ] {
         collect(&workspace().join(directory), &mut sources);
     }

@@ -29,7 +29,7 @@ const KUBELET_ENDPOINTS: &str = "Besides `/metrics`, the kubelet has these endpo
 ";
 
 /// Each section's heading, introduction and source directories.
-const SECTIONS: [(&str, &str, &[&str]); 7] = [
+const SECTIONS: [(&str, &str, &[&str]); 8] = [
     ("All daemons", "", &["libs/daemon/"]),
     ("kube-apiserver", "", &["apiserver/"]),
     (
@@ -41,6 +41,7 @@ const SECTIONS: [(&str, &str, &[&str]); 7] = [
     ("kubelet", KUBELET_ENDPOINTS, &["kubelet/"]),
     ("kube-proxy", "", &["kube-proxy/"]),
     ("keelson-gateway", "", &["gateway/"]),
+    ("keelson-agent", "", &["agent/"]),
 ];
 
 fn is_name(text: &str) -> bool {
