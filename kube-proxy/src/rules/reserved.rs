@@ -11,7 +11,7 @@ use crate::config::{NetworkMode, NodeNetworkConfig};
 
 /// The default ports of the daemons, as in `docs/reference/ports.md`. The gateway's listeners are left out, because
 /// ports 80 and 443 of a node are the usual reason for `externalIPs`.
-const DAEMON_PORTS: [u16; 8] = [6443, 10247, 10249, 10250, 10254, 10256, 10257, 10259];
+const DAEMON_PORTS: [u16; 9] = [6443, 10247, 10249, 10250, 10254, 10256, 10257, 10259, 10261];
 
 /// Every combination of these addresses and ports is reserved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
