@@ -22,6 +22,7 @@ const SKIPPED_RESOURCES: [&str; 5] = [
     "nodes.metrics.k8s.io",
     "pods.metrics.k8s.io",
 ];
+const OWN_GROUP: &str = "keelson.dev";
 const PAGE_SIZE: usize = 500;
 /// Room for a page of the largest objects.
 const PAGE_LIMITS: ResponseLimits = ResponseLimits {
@@ -227,13 +228,19 @@ async fn read_collection(
     }
 }
 
-/// Whether an API server creates and deletes the object by itself, so that it is not copied.
+/// Whether an API server creates and deletes the object by itself, or it is of Keelson's own API, which means nothing to
+/// another control plane. Such an object is not copied.
 pub fn belongs_to_server(resource: &ApiResource, metadata: &Value) -> bool {
     let has_label = |key: &str| metadata["labels"].get(key).is_some();
     match (resource.group.as_str(), resource.plural.as_str()) {
         ("apiregistration.k8s.io", "apiservices") => has_label("kube-aggregator.kubernetes.io/automanaged"),
         ("coordination.k8s.io", "leases") => {
             metadata["namespace"] == "kube-system" && has_label("apiserver.kubernetes.io/identity")
+        }
+        (OWN_GROUP, _) => true,
+        ("apiextensions.k8s.io", "customresourcedefinitions") => {
+            let name = metadata["name"].text().split_once('.');
+            name.is_some_and(|(_, group)| group == OWN_GROUP)
         }
         ("flowcontrol.apiserver.k8s.io", _) => metadata["annotations"]["apf.kubernetes.io/autoupdate-spec"] == "true",
         _ => false,
@@ -253,6 +260,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn keelsons_own_api_is_not_copied() {
+        let named = |names: &[&str]| Value::from_iter(names.iter().map(|name| json!({"metadata": {"name": name}})));
+        let mut snapshot = Snapshot::of(&[
+            (CRDS, named(&["nodeagents.keelson.dev", "boats.example.keelson.dev"])),
+            ("nodeagents.keelson.dev", named(&["one"])),
+        ]);
+        snapshot.remove(belongs_to_server);
+        assert_eq!(snapshot.object_count(), 1);
+        assert_eq!(snapshot.objects(CRDS).unwrap()[0].name(), "boats.example.keelson.dev");
+    }
 
     #[test]
     fn custom_resources_are_read_in_their_storage_version_if_it_is_served() {

@@ -61,6 +61,7 @@ pub fn keelson_paths() -> Vec<String> {
     for stem in stems.chain([csr::KUBELET_CLIENT, "encryption"]) {
         paths.extend(["crt", "key", "kubeconfig"].map(|extension| format!("{PKI_DIR}/{stem}.{extension}")));
     }
+    paths.extend(["pem", "key", "kubeconfig"].map(|extension| format!("{PKI_DIR}/keelson-agent.{extension}")));
     paths
 }
 

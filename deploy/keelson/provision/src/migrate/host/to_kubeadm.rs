@@ -111,8 +111,8 @@ fn belongs_to_keelson(resource: &ApiResource, metadata: &Value) -> bool {
         ("rbac.authorization.k8s.io", _) => {
             // The bindings of administrators and users stay, so that their kubeconfigs keep working.
             let is_default = metadata["labels"].get("kubernetes.io/bootstrapping").is_some();
-            let is_cluster_wide = is_system || metadata["namespace"].is_null();
-            is_cluster_wide && (name.starts_with("keelson:config") || is_default && name.starts_with("keelson:"))
+            let is_in_scope = is_system || metadata["namespace"].is_null() || metadata["namespace"] == "default";
+            is_in_scope && (name.starts_with("keelson:config") || is_default && name.starts_with("keelson:"))
         }
         ("", "secrets") => is_system && name.starts_with("keelson-config"),
         ("coordination.k8s.io", "leases") => is_system && name.starts_with("kube-proxy-"),
