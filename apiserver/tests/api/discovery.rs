@@ -44,7 +44,11 @@ async fn settled(client: &TestClient) {
                 .to_string()
                 .contains("InitialNamesAccepted")
         };
-        if is_made && definitions["items"].as_array().unwrap().iter().all(is_served) {
+        let definitions = definitions["items"].as_array().unwrap();
+        let own = definitions
+            .iter()
+            .filter(|crd| crd["spec"]["group"] == keelson_api::GROUP);
+        if is_made && own.count() == keelson_api::definitions().len() && definitions.iter().all(is_served) {
             return;
         }
         assert!(Instant::now() < timeout, "{index}");

@@ -532,6 +532,8 @@ async fn every_write_calls_the_webhooks() {
     let mut all = served(&admin).await;
     // Installed after readiness, so it races with this check.
     all.retain(|served| !served.group_version.starts_with("gateway.networking.k8s.io/"));
+    // Webhooks do not see an administrator's writes to Keelson's own API.
+    all.retain(|served| !served.group_version.starts_with("keelson.dev/"));
     let hooks =
         FakeWebhookServer::start(
             |path, request| match path.ends_with("mutate") && request["object"].is_object() {

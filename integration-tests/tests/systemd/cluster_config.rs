@@ -381,7 +381,7 @@ fn components_are_off_from_the_start_and_can_be_switched() {
         );
     };
     assert_off();
-    assert_eq!(run(&one, "kubectl get crds -o name"), "");
+    assert_eq!(run(&one, "kubectl get crds -o name | sed /keelson.dev$/d"), "");
     write("components: {podNetwork: false}\nacme: {server: 'https://127.0.0.1:1/'}\n");
     assert_fails(
         &one,

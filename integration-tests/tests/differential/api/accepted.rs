@@ -136,7 +136,7 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
         ],
     },
     Rule {
-        reason: "we also serve MutatingAdmissionPolicy as v1beta1 for existing clusters, the Gateway API, the metrics API and a KMS readiness check",
+        reason: "we also serve MutatingAdmissionPolicy as v1beta1 for existing clusters, the Gateway API, keelson.dev, the metrics API and a KMS readiness check",
         when: only_ours,
         targets: &[
             (
@@ -149,6 +149,8 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
                 "=/",
                 Element(Ours, "body.paths[/apis/gateway.networking.k8s.io/v1beta1]"),
             ),
+            ("=/", Element(Ours, "body.paths[/apis/keelson.dev]")),
+            ("=/", Element(Ours, "body.paths[/apis/keelson.dev/v1]")),
             ("=/", Element(Ours, "body.paths[/apis/metrics.k8s.io]")),
             ("=/", Element(Ours, "body.paths[/apis/metrics.k8s.io/v1]")),
             ("=/", Element(Ours, "body.paths[/apis/metrics.k8s.io/v1beta1]")),
@@ -164,6 +166,7 @@ pub const ACCEPTED: &[Rule<Exchange>] = &[
                 Leaf("body.groups[admissionregistration.k8s.io].versions[1].version"),
             ),
             ("=/apis", Element(Ours, "body.groups[gateway.networking.k8s.io]")),
+            ("=/apis", Element(Ours, "body.groups[keelson.dev]")),
             ("=/apis", Element(Ours, "body.groups[metrics.k8s.io]")),
         ],
     },
