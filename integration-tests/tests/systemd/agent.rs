@@ -60,7 +60,9 @@ fn agent_has_its_own_identity_and_works_without_it() {
     wait_for(&two, &metrics, "Forbidden");
 
     eprintln!("--- a change reaches both nodes, and the agent labels them with its own permissions");
-    one.sh(r#"keelson config get | sed '$a nodeGroups: [{nodes: ["*"], labels: {rack: a}}]' | keelson config apply -f -"#);
+    one.sh(
+        r#"keelson config get | sed '$a nodeGroups: [{nodes: ["*"], labels: {rack: a}}]' | keelson config apply -f -"#,
+    );
     one.sh(&format!("{AS_ADMIN} label node two rack- keelson.dev/labeled-"));
     wait_for(&one, &format!("{AS_ADMIN} get nodes -l rack=a -o name"), "node/two");
 
