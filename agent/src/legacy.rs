@@ -1,6 +1,8 @@
 //! What only nodes, commands and API servers of release 0.3.0 and earlier need.
 
 use anyhow::Result;
+use api::Object;
+use api::core::v1::Node;
 use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::cluster::reboot_mark::RebootMark;
 use keelson_host::node::agent::{UNIT, UNIT_TEXT};
@@ -54,11 +56,12 @@ pub(crate) fn as_agent_or_administrator<T>(mut work: impl FnMut(&ApiClient) -> R
 }
 
 /// Uncordons this node after a `keelson node reboot` that ran on it. Returns whether that is still to come.
-pub(crate) fn finish_unattended_reboot(api: &ApiClient, name: &str, node: &Value) -> Result<bool> {
-    let Some(mark) = RebootMark::of(node).filter(|mark| mark.unattended) else {
+pub(crate) fn finish_unattended_reboot(api: &ApiClient, name: &str, node: Value) -> Result<bool> {
+    let node = Node::from_value(node)?;
+    let Some(mark) = RebootMark::of(node.annotations()).filter(|mark| mark.unattended) else {
         return Ok(false);
     };
-    if !mark.is_back(node) {
+    if !mark.is_back(&node) {
         return Ok(true);
     }
     block_on(mark.clear(api, name))??;

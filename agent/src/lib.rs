@@ -8,6 +8,8 @@ mod flags;
 mod identity;
 mod legacy;
 mod node;
+mod node_agent;
+mod operations;
 mod serving;
 
 use std::process::ExitCode;
@@ -60,4 +62,9 @@ async fn run(flags: &Flags, shutdown: &Shutdown) -> Result<()> {
     }
 }
 
-fn start_features(_context: &Context, _configuration: watch::Receiver<Option<NodeConfiguration>>) {}
+fn start_features(context: &Context, configuration: watch::Receiver<Option<NodeConfiguration>>) {
+    node_agent::start(context, configuration);
+    if context.node.raft_id.is_some() {
+        operations::start(context);
+    }
+}

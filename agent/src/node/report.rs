@@ -87,7 +87,7 @@ impl Reporter {
             Err(error) if is_not_found(&error) => return Ok(()),
             node => node?,
         };
-        let is_rebooting = legacy::finish_unattended_reboot(&api, name, &node)?;
+        let is_rebooting = legacy::finish_unattended_reboot(&api, name, node)?;
         self.reported_at = (!is_rebooting).then(Instant::now);
         Ok(())
     }

@@ -26,6 +26,7 @@ mod lifecycle;
 mod managers;
 mod members;
 mod mixed_versions;
+mod own_kinds;
 mod peers;
 mod policies;
 mod proxies;

@@ -217,11 +217,8 @@ fn dual_stack_cluster_follows_the_manual() {
             .replace("example.com/gpu", "example.com/other"),
     );
     run(&two, "systemctl stop keelson-config");
-    wait_for(
-        &one,
-        &format!("timeout 3 {APPLY} || true"),
-        "resume an unfinished change",
-    );
+    run(&one, &format!("grep -q updating <(exec {APPLY}); kill -9 $!"));
+    assert!(run(&one, "keelson config diff -f cluster.yaml").contains("resume an unfinished change"));
     run(&two, "systemctl start keelson-config");
     run(&one, APPLY);
     wait_for(&one, group, "60 example.com/other");

@@ -25,6 +25,7 @@ mod manual;
 mod migration;
 mod mixed_versions;
 mod node_network;
+mod operations;
 mod operator;
 mod packages;
 mod platforms;

@@ -71,6 +71,7 @@ const TESTED_SEPARATELY: &[&str] = &[
     crate::fencing::PAGE,
     crate::migration::PAGE,
     crate::migration::COMPONENTS_PAGE,
+    crate::operations::PAGE,
     crate::reboot::PAGE,
     crate::rehearsal::PAGE,
     crate::volume_backup::PAGE,

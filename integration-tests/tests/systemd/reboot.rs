@@ -27,7 +27,7 @@ printf '[Unit]\nConditionPathExists=/run/start-kubelet\n' >/etc/systemd/system/k
 const START_KUBELET: &str = "touch /run/start-kubelet; systemctl start kubelet";
 
 /// Boots each host again that shuts down, until `is_done`. Returns their indexes in order.
-fn serve_reboots(switch: &Machine, hosts: &mut [Machine], is_done: impl Fn(&[usize]) -> bool) -> Vec<usize> {
+pub fn serve_reboots(switch: &Machine, hosts: &mut [Machine], is_done: impl Fn(&[usize]) -> bool) -> Vec<usize> {
     let mut rebooted = Vec::new();
     while !is_done(&rebooted) {
         for (index, host) in hosts.iter_mut().enumerate() {
@@ -80,44 +80,34 @@ fn five_hosts_reboot_without_a_failed_request() {
     run(&hosts[0], "systemctl start kube-apiserver");
     wait_for(&workstation, &commands[0], "cp-3: drain");
 
-    eprintln!("--- an interrupted run resumes");
+    eprintln!("--- a drain that times out is undone");
     assert_fails(
         &workstation,
         &format!("{} --timeout 1s", commands[1]),
         "again to resume",
     );
+    wait_for(&workstation, "kubectl get node worker-1", " Ready ");
     run(&hosts[3], DELAY_KUBELET);
 
-    eprintln!("--- it resumes after an SSH failure that is not a reboot");
-    run(&hosts[3], "systemctl stop ssh");
+    eprintln!("--- the operation needs neither SSH nor the command");
+    hosts.iter().for_each(|host| drop(run(host, "systemctl stop ssh")));
     run(
         &workstation,
         &format!("{} --timeout 4m >killed 2>&1 </dev/null & echo $! >pid", commands[1]),
     );
-    wait_for(&workstation, "cat killed", "worker-1: waiting for its reboot");
-    run(&hosts[3], "systemctl start ssh");
-    while !hosts[3].has_shut_down() {
-        run(&workstation, "kill -0 $(cat pid) || ! cat killed");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    wait_for(&workstation, "cat killed", "worker-1: draining");
     run(&workstation, "kill -9 $(cat pid)");
     assert_fails(
         &workstation,
-        &format!("{} --timeout 1s", commands[1]),
-        "worker-1 has not come back",
+        "keelson node reboot cp-1 --yes",
+        "is changing the cluster",
     );
 
     eprintln!("--- a host that is up before its kubelet is not rebooted twice");
     serve_reboots(&workstation, &mut hosts, |rebooted| rebooted == [3]);
-    wait_for(&workstation, &commands[0], "worker-1: drain");
     std::thread::scope(|scope| {
-        let command = scope.spawn(|| {
-            run(
-                &workstation,
-                &format!("{} --timeout 4m 2>&1 | tee resumed", commands[1]),
-            )
-        });
-        wait_for(&workstation, "cat resumed", "its kubelet has not reported");
+        let command = scope.spawn(|| run(&workstation, &format!("{} 2>&1 | tee resumed", commands[1])));
+        wait_for(&workstation, "cat resumed", "still waiting: worker-1");
         run(&hosts[3], START_KUBELET);
         assert_eq!(
             serve_reboots(&workstation, &mut hosts, |_| command.is_finished()),
@@ -125,7 +115,7 @@ fn five_hosts_reboot_without_a_failed_request() {
         );
     });
 
-    eprintln!("--- a node that reboots itself is uncordoned by its agent");
+    eprintln!("--- a node that reboots itself is uncordoned afterwards");
     run(&hosts[0], "keelson node reboot cp-1 --yes");
     serve_reboots(&workstation, &mut hosts, |rebooted| rebooted == [0]);
     wait_for(&workstation, "kubectl get nodes | grep -c ' Ready '", "4");

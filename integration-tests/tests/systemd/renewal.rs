@@ -135,7 +135,9 @@ fn certificates_renew_and_cas_rotate_under_load() {
     }
     poll(Instant::now() + TIMEOUT, "both nodes to be ready", are_ready);
 
-    one.sh("systemctl start keelson-config");
+    for machine in [&one, &two] {
+        machine.sh("systemctl start keelson-config");
+    }
     let visits = ClientTraffic::start(&one, &[&one, &two]);
     rotate_cas(&one, &[&two]);
     visits.check();

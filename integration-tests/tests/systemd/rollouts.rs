@@ -24,13 +24,13 @@ fn harmful_changes_stop_at_the_first_node_and_others_can_be_undone() {
     run(&workstation, "keelson apply -f cluster.yaml");
     let write = |keys: &str| one.write("cluster.yaml", (two_hosts_file("worker") + keys).as_bytes());
 
-    eprintln!("--- a threshold that would evict every pod");
+    eprintln!("--- a threshold that would evict every pod is rolled back without the command");
     let before = invocations(two);
     write("kubelet: {evictionHard: {memory.available: '99.9%'}}");
     interrupt_while_watching(one, APPLY);
-    wait_for(one, "kubectl describe node one", "KubeletHasInsufficientMemory");
-    assert_fails(one, "keelson status", "a configuration change was interrupted");
-    assert_fails(one, APPLY, "one now has MemoryPressure");
+    let operations = "kubectl get nodeoperations -o wide";
+    wait_for(one, operations, "the change was rolled back");
+    assert!(run(one, operations).contains("one now has MemoryPressure"));
     assert_eq!(invocations(two), before);
     run(one, "! grep 99.9% /etc/kubernetes/kubelet.yaml");
 
@@ -44,7 +44,11 @@ fn harmful_changes_stop_at_the_first_node_and_others_can_be_undone() {
     std::thread::scope(|scope| {
         scope.spawn(|| run(one, &format!("SUDO_USER=jane {APPLY}")));
         wait_for(one, "kubectl get lease -n kube-system keelson-rollout", "jane");
-        assert_fails(one, "keelson config rollback", "is changing the cluster");
+        assert_fails(
+            one,
+            "keelson config get | keelson config apply -f -",
+            "is changing the cluster",
+        );
         assert_fails(
             &workstation,
             "keelson apply -f cluster.yaml --release /keelson/new-programs",
@@ -77,6 +81,18 @@ fn harmful_changes_stop_at_the_first_node_and_others_can_be_undone() {
         "keelson config get",
         "# Overridden on two:\n#   /etc/kubernetes/kubelet.env: --max-pods",
     );
+
+    eprintln!("--- a rollout whose operation was deleted is reported, and a running one can be rolled back");
+    write("kubelet: {maxPods: 33}");
+    interrupt_while_watching(one, APPLY);
+    run(
+        one,
+        "kubectl delete nodeoperations --field-selector status.phase=Running",
+    );
+    wait_for(one, "! keelson status", "a configuration change was interrupted");
+    interrupt_while_watching(one, APPLY);
+    assert!(run(one, "keelson config rollback").contains("one: rolled back"));
+    run(one, "! grep maxPods /etc/kubernetes/kubelet.yaml");
 
     eprintln!("--- an upgrade after which a pod is no longer Ready");
     run(two, "keelson image load /keelson/web.tar; touch /srv/ready");

@@ -7,18 +7,9 @@ use crate::{ADDRESS, TIMEOUT, keelson, kubectl};
 
 const CA_FILE: &str = "/etc/kubernetes/pki/ca.crt";
 
-/// Repeats the command until it prints `until`, letting the other nodes catch up in between as their timers would.
-fn run_until(first: &Machine, others: &[&Machine], line: &str, until: &str) {
-    poll(Instant::now() + TIMEOUT, until, || {
-        let output = keelson(first, line).unwrap_or_else(|error| panic!("{line}: {error}"));
-        eprint!("{output}");
-        let is_done = output.contains(until);
-        assert!(is_done || output.contains("waiting for "), "{output}");
-        for other in others.iter().filter(|_| !is_done) {
-            eprint!("{}", keelson(other, "pki renew --due").expect("it follows"));
-        }
-        is_done
-    });
+fn rotate(machine: &Machine, flags: &str, expected: &str) {
+    let output = keelson(machine, format!("pki rotate-ca {flags}").trim()).unwrap_or_else(|error| panic!("{error}"));
+    assert!(output.contains(expected), "{output}");
 }
 
 /// A token of the `default` ServiceAccount.
@@ -59,12 +50,12 @@ pub fn rotate_cas(first: &Machine, others: &[&Machine]) {
     eprintln!("--- a daemon that is restarting delays the rotation");
     first.sh("set -o pipefail; systemctl stop kubelet
         /keelson/keelson pki rotate-ca --keep-old | while read -r line; do
-            [[ $line != 'waiting for '*' to respond' ]] || systemctl start kubelet
+            [[ $line != *'is not responding'* ]] || systemctl start kubelet
         done
         systemctl is-active kubelet");
 
     eprintln!("--- both authorities are trusted");
-    run_until(first, others, "pki rotate-ca --keep-old", "both CAs are now trusted");
+    rotate(first, "--keep-old", "both CAs are now trusted");
     let both = published("default", "kube-root-ca.crt", r"ca\.crt");
     assert!(both.ends_with(&old) && both.len() > old.len(), "{both}");
     for machine in others {
@@ -72,7 +63,7 @@ pub fn rotate_cas(first: &Machine, others: &[&Machine]) {
     }
 
     eprintln!("--- the old one is not any more");
-    run_until(first, others, "pki rotate-ca", "the old CA is no longer trusted");
+    rotate(first, "", "the old CA is no longer trusted");
     let new = both.strip_suffix(&old).expect("the new one before it");
     for machine in others.iter().chain([&first]) {
         assert_eq!(file(machine, CA_FILE), new);
@@ -106,8 +97,15 @@ pub fn rotate_cas(first: &Machine, others: &[&Machine]) {
         early.contains("pods may still use tokens signed by the previous key"),
         "{early}"
     );
-    first.run(["touch", "--date=2 hours ago", "/var/lib/keelson/cluster/pki/sa.key"]);
-    run_until(first, others, "pki rotate-ca --end-tokens", "are no longer valid");
+    for machine in others.iter().chain([&first]) {
+        machine.run([
+            "touch",
+            "--no-create",
+            "--date=2 hours ago",
+            "/etc/kubernetes/pki/sa.key",
+        ]);
+    }
+    rotate(first, "--end-tokens", "are no longer valid");
     let output = kubectl_error(first, CA_FILE, &token);
     assert!(!output.contains(account), "{output}");
 }

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use keelson_api::node_operation::{OperationType, Phase};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_sealed::LostPart;
 use keelson_host::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
 use keelson_host::cluster::lease::RolloutLease;
-use keelson_host::cluster::rollout::Rollout;
 use keelson_host::cluster::workloads::WorkloadsFlag;
-use keelson_host::cluster::{config_objects, nodes};
+use keelson_host::cluster::{config_objects, nodes, volume_backups};
 use keelson_host::config::file::{self, ConfigFile};
 use keelson_host::config::{ClusterConfig, adopt, diff, schema};
 use keelson_host::node::host_state::HostState;
@@ -22,7 +22,10 @@ use keelson_host::system::{block_on, output};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
-use super::{backup, manifests};
+use super::operation::Operation;
+use super::{backup, config_rollout, manifests, operation};
+
+const ROLLBACK: &str = "config rollback";
 
 /// View and change the cluster configuration.
 #[derive(clap::Subcommand)]
@@ -103,21 +106,22 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         ConfigCommand::Get => Cluster::open()?.print()?,
         ConfigCommand::Diff(FileArgument { file }) => {
             let cluster = Cluster::open()?;
-            print_changes(&cluster.compare(ConfigFile::read(file)?)?.1);
+            print_changes(&cluster.compare_file(file)?);
             block_on(cluster.check_reports())??;
         }
         ConfigCommand::Apply { file, workloads } => {
             let file = ConfigFile::read(&file.file)?;
-            let lease = RolloutLease::acquire(&node_list()?.api()?, "config apply")?;
-            Cluster::open()?.apply(file, workloads, &lease)?;
+            let wanted = |cluster: &Cluster| check(file, Some(&cluster.current));
+            change("config apply", workloads, wanted)?;
         }
         ConfigCommand::History { revision: None } => block_on(Cluster::open()?.print_history())?,
         ConfigCommand::History { revision } => print_file(&Cluster::open()?.earlier_file(*revision)?),
         ConfigCommand::Rollback { revision, workloads } => {
-            let lease = RolloutLease::acquire(&node_list()?.api()?, "config rollback")?;
-            let cluster = Cluster::open()?;
-            let file = ConfigFile::parse("-".as_ref(), &cluster.earlier_file(*revision)?)?;
-            cluster.apply(file, workloads, &lease)?;
+            let wanted = |cluster: &Cluster| {
+                let file = ConfigFile::parse("-".as_ref(), &cluster.earlier_file(*revision)?)?;
+                check(file, Some(&cluster.current))
+            };
+            change(ROLLBACK, workloads, wanted)?;
         }
         ConfigCommand::Hold { holder } => {
             let lease = RolloutLease::acquire_for(&node_list()?.api()?, holder, Duration::ZERO)?;
@@ -128,6 +132,56 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Brings the cluster to the configuration that `wanted` returns. An unfinished change is resumed if it is the same, and
+/// otherwise rolled back first.
+fn change(
+    command: &str,
+    workloads: &WorkloadsFlag,
+    wanted: impl FnOnce(&Cluster) -> Result<ClusterConfig>,
+) -> Result<()> {
+    let api = node_list()?.api()?;
+    let mut running = block_on(operation::active(&api))??;
+    let lock = || RolloutLease::acquire(&api, command);
+    let mut lease = running.is_none().then(lock).transpose()?;
+    let mut cluster = Cluster::open()?;
+    let new = wanted(&cluster)?;
+    if let Some(other) = &running {
+        if other.spec.r#type != OperationType::Reconfigure {
+            return Err(operation::busy(other));
+        }
+        let is_ending =
+            other.spec.cancel || other.status.phase == Some(Phase::RollingBack) || cluster.stored.next.is_none();
+        if !is_ending && !cluster.is_next(&new)? {
+            ensure!(command == ROLLBACK, operation::busy(other));
+            running = Some(block_on(operation::cancel(&api, other))??);
+        }
+    }
+    loop {
+        let operation = match running.take() {
+            Some(operation) => operation,
+            None => match cluster.start(command, &new, workloads)? {
+                Some(operation) => operation,
+                None => return Ok(()),
+            },
+        };
+        let applies_new = !operation.spec.cancel && cluster.is_next(&new)?;
+        // The agent needs it.
+        drop(lease.take());
+        let ended = block_on(config_rollout::follow(&api, operation))??;
+        if applies_new {
+            operation::check(&ended)?;
+            output::line("the configuration is applied");
+            return cluster.conclude(&new);
+        }
+        lease = Some(lock()?);
+        cluster = Cluster::open()?;
+        ensure!(
+            cluster.stored.next.is_none(),
+            output::single_line(&ended.status.message)
+        );
+    }
 }
 
 /// [`ConfigFile::check`], and the syntax of the manifests.
@@ -231,11 +285,14 @@ impl Cluster {
         })?
     }
 
-    /// The configuration in a file, and what applying it would change.
-    fn compare(&self, file: ConfigFile) -> Result<(ClusterConfig, Vec<String>)> {
+    fn compare_file(&self, path: &Path) -> Result<Vec<String>> {
+        self.compare(&check(ConfigFile::read(path)?, Some(&self.current))?)
+    }
+
+    /// What applying `new` would change.
+    fn compare(&self, new: &ClusterConfig) -> Result<Vec<String>> {
         let old = &self.current;
-        let new = check(file, Some(old))?;
-        let managed = config_objects::managed_part(self.live.clone(), [old, &new]);
+        let managed = config_objects::managed_part(self.live.clone(), [old, new]);
         ensure!(
             new.components.service_proxy || managed.api.virtual_address == self.live.api.virtual_address,
             "the API's virtual IP needs components.serviceProxy; remove it from the ConfigMap kube-system/load-balancing first"
@@ -247,24 +304,23 @@ impl Cluster {
                 "api.virtualAddress: {address} is the address of a node; choose an unused one"
             );
         }
-        let mut changes = diff::lines(&managed, &new);
-        let mut losses = diff::losses(&managed, &new);
+        let mut changes = diff::lines(&managed, new);
+        let mut losses = diff::losses(&managed, new);
         losses.extend(manifests::losses(&old.manifests, &new.manifests));
         changes.extend(losses.iter().map(|loss| format!("warning: {loss}")));
         changes.splice(0..0, self.lost.keys().map(|key| format!("- {key}: (lost)")));
-        if changes.is_empty() && (!self.is_stored || !diff::lines(old, &new).is_empty()) {
+        if changes.is_empty() && (!self.is_stored || !diff::lines(old, new).is_empty()) {
             changes.push("store the present settings as the cluster configuration".into());
         }
-        if let Some(next) = &self.stored.next {
-            let action =
-                if block_on(next.sealed.load_into(&self.api, next.config.clone()))?.is_ok_and(|next| next == new) {
-                    "resume"
-                } else {
-                    "roll back"
-                };
+        if self.stored.next.is_some() {
+            let action = if self.is_next(new)? { "resume" } else { "roll back" };
             changes.push(format!("{action} an unfinished change"));
         }
-        Ok((new, changes))
+        Ok(changes)
+    }
+
+    fn is_next(&self, config: &ClusterConfig) -> Result<bool> {
+        block_on(config_rollout::is_next(&self.api, &self.stored, config))
     }
 
     /// Fails if a node that missed a rollout could not apply it later.
@@ -343,9 +399,8 @@ impl Cluster {
             Some(number) => history.find(|entry| entry.number == number),
             None if self.stored.next.is_some() => {
                 if let [.., previous, current] = &self.stored.history[..]
-                    && let Some(next) = &self.stored.next
-                    && let Ok(wanted) = block_on(next.sealed.load_into(&self.api, next.config.clone()))?
-                    && block_on(previous.load(&self.api))?.is_ok_and(|config| config == wanted)
+                    && let Ok(previous_config) = block_on(previous.load(&self.api))?
+                    && self.is_next(&previous_config)?
                 {
                     bail!(
                         "a return to revision {} is unfinished; give that number to resume it, or {} to undo it",
@@ -361,24 +416,43 @@ impl Cluster {
         file::to_yaml(&block_on(entry.load(&self.api))??)
     }
 
-    fn apply(self, file: ConfigFile, workloads: &WorkloadsFlag, lease: &RolloutLease) -> Result<()> {
-        let (new, changes) = self.compare(file)?;
+    /// Returns an operation that applies `new`, or `None` if the cluster needs none.
+    fn start(&mut self, command: &str, new: &ClusterConfig, workloads: &WorkloadsFlag) -> Result<Option<Operation>> {
+        let api = &self.api;
+        let changes = self.compare(new)?;
         print_changes(&changes);
         if changes.is_empty() {
-            return block_on(self.check_reports())?;
+            return block_on(self.check_reports())?.map(|()| None);
         }
+        backup::configured::check_change(&self.current, new)?;
+        agent::enable()?;
+        let undoes = self.stored.next.is_some() && !self.is_next(new)?;
+        block_on(async {
+            if !undoes {
+                config_rollout::check_nodes(api, &self.stored.current.config, new).await?;
+                if self.current.backup.is_some() {
+                    // If the Secret has lost the master key, the agent's node may not have a copy.
+                    volume_backups::publish(api, &self.current, volume_backups::KEY_FILE.as_ref()).await?;
+                }
+                config_rollout::stage(api, &mut self.stored, new).await?;
+            }
+            config_rollout::start(api, command, &self.stored, workloads, undoes)
+                .await
+                .map(Some)
+        })?
+    }
+
+    /// This node's part of a change, once the cluster has `new` in place of this configuration.
+    fn conclude(&self, new: &ClusterConfig) -> Result<()> {
         let has_new_backup = new.backup.is_some() && new.backup != self.current.backup;
         let ends_backups = new.backup.is_none() && self.stored.current.sealed.backup.is_set();
         let has_new_manifests = new.manifests != self.current.manifests;
-        backup::configured::check_change(&self.current, &new)?;
-        agent::enable()?;
         let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
-        block_on(async {
-            Rollout::new(&self.api, self.stored, workloads)
-                .await?
-                .run(new, lease)
-                .await
-        })??;
+        block_on(volume_backups::publish(
+            &self.api,
+            new,
+            volume_backups::KEY_FILE.as_ref(),
+        ))??;
         if has_new_address {
             // The agents do the same, but this node's admin kubeconfig should work when the command returns.
             sync_node_list(&mut node_list()?)??;
@@ -399,7 +473,7 @@ impl Cluster {
         let servers = block_on(nodes::server_problems(&self.api, &nodes))?;
         Ok(ClusterSummary {
             nodes: nodes.into_iter().map(|node| (node.name, node.is_ready)).collect(),
-            changes: self.compare(ConfigFile::read(file)?)?.1,
+            changes: self.compare_file(file)?,
             server_problem: nodes::check_quorum(&servers, &[]).err().map(|error| error.to_string()),
             servers,
         })

@@ -4,6 +4,7 @@
 pub mod backup;
 pub mod check;
 pub mod config;
+mod config_rollout;
 pub mod console;
 pub mod fencing;
 pub mod ingress;
@@ -11,6 +12,7 @@ pub mod init_config;
 pub mod kubectl;
 pub mod manifests;
 pub mod member;
+mod operation;
 pub mod pki;
 mod reboot;
 pub mod reset;

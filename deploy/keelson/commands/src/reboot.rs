@@ -1,33 +1,36 @@
-//! `keelson node reboot`: drains, reboots and uncordons one node at a time.
+//! `keelson node reboot`: has a NodeOperation drain, reboot and uncordon one node at a time.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use api::Object;
+use api::core::v1::Node;
+use keelson_api::node_agent::NodeAgentSpec;
+use keelson_api::node_operation::{
+    self as kind, COMMAND_ANNOTATION, NodeOperationSpec, NodeState, OperationType, Phase, Step,
+};
 use keelson_core::fleet::remote::Remote;
 use keelson_core::fleet::{SkipFlag, in_parallel};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::ca_rotation::published_ca_bundle;
 use keelson_host::cluster::config_store::StoredConfig;
-use keelson_host::cluster::drain;
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::cluster::lease::RolloutLease;
 use keelson_host::cluster::nodes::{self, ClusterNode};
-use keelson_host::cluster::reboot_mark::{CurrentReboot, RebootMark, RebootRun};
+use keelson_host::cluster::reboot_mark::RebootMark;
 use keelson_host::cluster::rollout::retry;
-use keelson_host::cluster::workloads::{self, ReadyReplicas};
-use keelson_host::system::block_on;
-use keelson_host::system::output::{self, Progress};
-use serde_json::Value;
+use keelson_host::cluster::{drain, legacy, workloads};
+use keelson_host::node::{reboot, this_node};
+use keelson_host::system::{block_on, output};
+use serde_json::json;
 
-/// Debian and Ubuntu create the first file, and SUSE the second.
-const IS_REQUIRED_SCRIPT: &str = "if test -e /run/reboot-required || test -e /run/reboot-needed; then echo true
-elif command -v dnf >/dev/null && ! dnf needs-restarting --reboothint >/dev/null; then echo true
-else echo false; fi";
-/// Delayed, so that the connection ends with a status, and a command on this host can finish.
-const REBOOT_SCRIPT: &str = "systemd-run --quiet --on-active=5 --timer-property=AccuracySec=100ms systemctl reboot";
-/// How long the API may be unavailable, such as during a leader election.
-const API_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::operation::{self, Operation};
+
+const COMMAND: &str = "node reboot";
+/// How long a node's package manager may take to say whether it needs a reboot.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args)]
 #[command(group = clap::ArgGroup::new("selection").required(true))]
@@ -35,10 +38,10 @@ pub struct RebootArguments {
     /// Names of the nodes.
     #[arg(value_name = "NAME", group = "selection", value_parser = keelson_host::pki::node_name)]
     nodes: Vec<String>,
-    /// Reboot every node, or the rest of an interrupted run.
+    /// Reboot every node, or the rest of a failed run.
     #[arg(long, group = "selection")]
     all: bool,
-    /// Forget an interrupted run, and uncordon its node.
+    /// Stop a running reboot or forget a failed one, and uncordon its node.
     #[arg(long, group = "selection", conflicts_with = "dry_run")]
     cancel: bool,
     /// Reboot only the nodes whose package manager asks for it.
@@ -49,7 +52,7 @@ pub struct RebootArguments {
     /// Accept that the API is down during the reboot of one of fewer than three control plane nodes.
     #[arg(long)]
     allow_downtime: bool,
-    /// User for SSH [default: as for `keelson apply`].
+    /// User for SSH, which only nodes of release 0.3.0 and earlier need [default: as for `keelson apply`].
     #[arg(long, value_name = "USER")]
     ssh: Option<String>,
     /// How long each drain, each reboot and the recovery of the workloads may take.
@@ -66,170 +69,237 @@ pub struct RebootArguments {
 }
 
 pub fn run(arguments: &RebootArguments) -> Result<()> {
-    let api = arguments.kubeconfig.client()?;
-    let lease = (!arguments.dry_run)
-        .then(|| RolloutLease::acquire(&api, "node reboot"))
-        .transpose()?;
-    block_on(async {
-        let reboot = Reboot {
-            nodes: nodes::list(&api).await?,
-            objects: api.list("/api/v1/nodes", "").await?,
-            api,
-            arguments,
-            progress: Progress::start(),
-        };
-        if arguments.cancel {
-            return reboot.cancel().await;
-        }
-        let run = RebootRun::read(&reboot.api).await?.unwrap_or_default();
-        let hosts = reboot.select(&run).await?;
-        if hosts.is_empty() {
-            output::line("no node needs a reboot");
-            if lease.is_some() {
-                RebootRun::delete(&reboot.api).await?;
-            }
+    let api = &arguments.kubeconfig.client()?;
+    if arguments.cancel {
+        return block_on(cancel(api))?;
+    }
+    let reboot = Reboot { api, arguments };
+    let mut done = BTreeSet::new();
+    if let Some(running) = block_on(operation::active(api))??.filter(|_| !arguments.dry_run) {
+        let ended = block_on(reboot.resume(running))??;
+        if !ended.status.has_ended() {
             return Ok(());
         }
-        reboot.print_plan(&hosts).await?;
-        let Some(lease) = &lease else { return Ok(()) };
-        if !arguments.yes {
-            output::confirm()?;
+        done = block_on(rebooted_nodes(api, &ended))??;
+    }
+    let lease = (!arguments.dry_run)
+        .then(|| RolloutLease::acquire(api, COMMAND))
+        .transpose()?;
+    let nodes = block_on(reboot.select(&done))??;
+    if nodes.is_empty() {
+        if done.is_empty() {
+            output::line("no node needs a reboot");
         }
-        reboot
-            .execute(&hosts, run, lease)
-            .await
-            .map_err(|error| anyhow!("{error:#}\nrun the command again to resume, or `keelson node reboot --cancel`"))
-    })?
+        return if arguments.dry_run {
+            Ok(())
+        } else {
+            block_on(forget_failures(api))?
+        };
+    }
+    block_on(reboot.print_plan(&nodes))??;
+    if arguments.dry_run {
+        return Ok(());
+    }
+    if !arguments.yes {
+        output::confirm()?;
+    }
+    let settings = kind::Reboot {
+        nodes: nodes.into_iter().map(|node| node.name).collect(),
+        allow_downtime: arguments.allow_downtime,
+        timeout_seconds: arguments.timeout.as_secs().try_into().unwrap_or(i32::MAX).max(1),
+        ..kind::Reboot::default()
+    };
+    let spec = NodeOperationSpec {
+        r#type: OperationType::Reboot,
+        reboot: Some(settings),
+        skip_nodes: Vec::from_iter(BTreeSet::from_iter(arguments.skip.names.clone())),
+        ..NodeOperationSpec::default()
+    };
+    let created = block_on(operation::create(api, COMMAND, spec))??;
+    drop(lease);
+    block_on(reboot.follow(created))?.map(drop)
+}
+
+async fn cancel(api: &ApiClient) -> Result<()> {
+    let marks = RebootMark::list(api).await?;
+    for running in operation::list(api).await? {
+        if running.spec.r#type == OperationType::Reboot && !running.status.has_ended() {
+            operation::wait_until_ended(api, &operation::cancel(api, &running).await?).await?;
+        }
+    }
+    for (name, mark) in marks {
+        mark.clear(api, &name).await?;
+        output::line(format_args!("{name}: canceled; a reboot that has begun continues"));
+    }
+    forget_failures(api).await
+}
+
+/// This command's latest operations, as far as they have failed and not been canceled.
+async fn failures(api: &ApiClient) -> Result<Vec<Operation>> {
+    let operations = operation::list(api).await?.into_iter();
+    let own = operations.filter(|each| each.annotation(COMMAND_ANNOTATION) == Some(COMMAND) && each.status.has_ended());
+    Ok(own
+        .take_while(|each| each.status.phase == Some(Phase::Failed) && !each.spec.cancel)
+        .collect())
+}
+
+async fn forget_failures(api: &ApiClient) -> Result<()> {
+    if let Some(latest) = failures(api).await?.first() {
+        operation::cancel(api, latest).await?;
+    }
+    legacy::forget_reboot(api).await
+}
+
+/// Including the node at which it has failed, if that has gone down.
+async fn rebooted_nodes(api: &ApiClient, operation: &Operation) -> Result<BTreeSet<String>> {
+    let status = &operation.status;
+    let done = status.nodes.iter().filter(|node| node.state == NodeState::Done);
+    let mut names = BTreeSet::from_iter(done.map(|node| node.name.clone()));
+    if let Some(current) = status.current.as_ref().filter(|_| status.step >= Some(Step::Applying))
+        && let Some(node) = nodes::get(api, &current.name).await?
+        && (nodes::boot_id(&node) != current.boot_id
+            || (current.was_ready && nodes::condition(&node, "Ready") != Some("True")))
+    {
+        names.insert(current.name.clone());
+    }
+    Ok(names)
 }
 
 struct Reboot<'a> {
-    api: ApiClient,
+    api: &'a ApiClient,
     arguments: &'a RebootArguments,
-    nodes: Vec<ClusterNode>,
-    /// The Nodes when the command started.
-    objects: Vec<Value>,
-    progress: Progress,
 }
 
 impl Reboot<'_> {
-    async fn cancel(&self) -> Result<()> {
-        for node in &self.objects {
-            if let Some((mark, name)) = RebootMark::of(node).zip(node["metadata"]["name"].as_str()) {
-                mark.clear(&self.api, name).await?;
-                output::line(format_args!("{name}: canceled; a reboot that has begun continues"));
-            }
-        }
-        RebootRun::delete(&self.api).await
+    fn includes(&self, name: &String) -> bool {
+        self.arguments.all || self.arguments.nodes.contains(name)
     }
 
-    /// In order: an interrupted node, the workers, the control plane, and this host.
-    async fn select(&self, run: &RebootRun) -> Result<Vec<Remote>> {
-        let arguments = self.arguments;
+    /// Follows the operation of an earlier run, if it reboots nothing but what this one would.
+    async fn resume(&self, running: Operation) -> Result<Operation> {
+        let skipped = BTreeSet::from_iter(running.spec.skip_nodes.iter().chain(&self.arguments.skip.names));
+        let is_covered = running.spec.reboot.as_ref().is_some_and(|settings| {
+            let is_wanted = |name| self.includes(name) || skipped.contains(name);
+            (self.arguments.all || !settings.all_nodes) && settings.nodes.iter().all(is_wanted)
+        });
+        if !is_covered {
+            return Err(operation::busy(&running));
+        }
+        let patch = json!({"spec": {"skipNodes": skipped}});
+        self.follow(self.api.patch_custom("", running.name(), &patch).await?)
+            .await
+    }
+
+    /// In order: the workers, the control plane, and this host last of its role. `done` are left out.
+    async fn select(&self, done: &BTreeSet<String>) -> Result<Vec<ClusterNode>> {
+        let Self { api, arguments } = *self;
+        let all = nodes::list(api).await?;
         for name in &arguments.nodes {
             ensure!(
-                self.nodes.iter().any(|node| node.name == *name),
+                all.iter().any(|node| node.name == *name),
                 "node {name} not found; see `kubectl get nodes`"
             );
         }
-        let mut nodes = arguments.skip.filter(&self.nodes, |node| &node.name)?;
-        nodes.retain(|node| arguments.all || arguments.nodes.contains(&node.name));
-        if let Some(current) = self.nodes.iter().find(|node| run.is_current(&node.name)) {
-            ensure!(
-                nodes.contains(current) || arguments.skip.names.contains(&current.name),
-                "the reboot of {} is unfinished; include it, or run `keelson node reboot --cancel`",
-                current.name
-            );
+        let mut nodes = arguments.skip.filter(&all, |node| &node.name)?;
+        nodes.retain(|node| self.includes(&node.name) && !done.contains(&node.name));
+        let mut earlier = legacy::rebooted_nodes(api).await?;
+        for failed in failures(api).await? {
+            earlier.extend(rebooted_nodes(api, &failed).await?);
         }
-        for node in nodes.extract_if(.., |node| run.done.contains(&node.name) && !arguments.if_required) {
+        for node in nodes.extract_if(.., |node| earlier.contains(&node.name) && !arguments.if_required) {
             output::line(format_args!(
                 "{}: rebooted by an interrupted run; to start over, use --cancel first",
                 node.name
             ));
         }
-        let config = StoredConfig::read(&self.api).await?.unwrap_or_default().current.config;
-        if let Some(current) = &run.current
-            && let Some(node) = nodes.iter().find(|node| node.name == current.node)
-            && !arguments.dry_run
-        {
-            self.wait_if_rebooting(&node.name, async || {
-                // Which of the host's addresses works shows only once it is up.
-                let host = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
-                self.check_not_rebooting(&host, &current.mark).await
-            })
-            .await?;
+        if let Some(ClusterNode { name, .. }) = nodes.iter().find(|node| node.is_silent && arguments.all) {
+            return Err(anyhow!(
+                "{name} is unreachable; to continue without it, add --skip {name}"
+            ));
         }
-        let ca_bundle = published_ca_bundle(&self.api).await?;
-        let hosts = in_parallel(&nodes, |node| {
-            let remote = Remote::with_config(node, arguments.ssh.as_deref(), &config)?;
-            remote.probe(false)?.ensure_is_node(&node.name, &ca_bundle)?;
-            let is_due =
-                !arguments.if_required || run.is_current(&node.name) || remote.query(IS_REQUIRED_SCRIPT, "")?;
-            Ok(is_due.then_some(remote))
-        })?;
-        let mut hosts = Vec::from_iter(hosts.into_iter().flatten());
-        hosts.sort_by_key(|host| (!run.is_current(&host.name), host.is_this_host(), host.control_plane));
-        if let Some(host) = hosts.iter().find(|host| host.control_plane) {
-            if self.nodes.iter().filter(|node| node.control_plane).count() < 3 && !arguments.allow_downtime {
-                bail!(
-                    "with fewer than three control plane nodes, the API is down while {} reboots; add --allow-downtime or --skip",
-                    host.name
-                );
-            }
-            self.check_quorum(host).await?;
+        let mut nodes = self.due(nodes).await?;
+        nodes.sort_by_key(|node| (node.control_plane, is_this_host(node)));
+        if let Some(first) = nodes.iter().find(|node| node.control_plane) {
+            ensure!(
+                all.iter().filter(|node| node.control_plane).count() >= 3 || arguments.allow_downtime,
+                "with fewer than three control plane nodes, the API is down while {} reboots; add --allow-downtime or --skip",
+                first.name
+            );
+            let mut servers = nodes::server_problems(api, &all).await;
+            // A server that is down already may be rebooted.
+            servers.insert(first.name.clone(), None);
+            nodes::check_quorum(&servers, &arguments.skip.names)?;
         }
-        Ok(hosts)
+        Ok(nodes)
     }
 
-    /// An interrupted run may have left its node in the middle of the reboot.
-    async fn wait_if_rebooting(&self, name: &str, check: impl AsyncFn() -> Result<()>) -> Result<()> {
-        let Err(error) = check().await else {
-            return Ok(());
+    /// With --if-required, those that need a reboot. Also checks that SSH reaches the older ones.
+    async fn due(&self, nodes: Vec<ClusterNode>) -> Result<Vec<ClusterNode>> {
+        let Self { api, arguments } = *self;
+        let objects = nodes::list_objects(api).await?;
+        let is_older = |node: &ClusterNode| {
+            let is_it = |object: &&Node| object.name() == node.name;
+            objects.iter().find(is_it).is_some_and(legacy::lacks_node_agent)
         };
-        self.progress.step(format_args!("{error:#}"));
-        self.progress
-            .step(format_args!("{name}: waiting for its reboot to end"));
-        retry(self.arguments.timeout, check).await.map_err(|error| {
-            anyhow!("{error:#}\n{name} has not come back; add --skip {name}, or run `keelson node reboot --cancel`")
+        let (older, mut due): (Vec<_>, Vec<_>) = nodes.into_iter().partition(is_older);
+        if arguments.if_required {
+            // The updates may have been installed a moment ago.
+            tokio::time::sleep(reboot::CHECK_INTERVAL * 2).await;
+            let required = retry(REPORT_TIMEOUT, async || {
+                let agents = api.list_custom::<NodeAgentSpec>("").await?;
+                let answer = |ClusterNode { name, .. }: &ClusterNode| {
+                    let agent = agents.iter().find(|agent| agent.name() == name);
+                    agent.and_then(|agent| agent.status.reboot_required).with_context(|| {
+                        format!("{name} has not reported whether it needs a reboot; see `journalctl -u keelson-config` on it")
+                    })
+                };
+                due.iter().map(answer).collect::<Result<Vec<bool>>>()
+            });
+            let mut required = required.await?.into_iter();
+            due.retain(|_| required.next() == Some(true));
+        }
+        let hosts = self.connect(&older).await?;
+        let required = in_parallel(&hosts, |host| {
+            Ok(!arguments.if_required || host.query(reboot::IS_REQUIRED_SCRIPT, "")?)
+        })?;
+        due.extend(
+            older
+                .into_iter()
+                .zip(required)
+                .filter_map(|(node, is_due)| is_due.then_some(node)),
+        );
+        Ok(due)
+    }
+
+    async fn connect(&self, nodes: &[ClusterNode]) -> Result<Vec<Remote>> {
+        if nodes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let config = StoredConfig::read(self.api).await?.unwrap_or_default().current.config;
+        let ca_bundle = published_ca_bundle(self.api).await?;
+        in_parallel(nodes, |node| {
+            let remote = Remote::with_config(node, self.arguments.ssh.as_deref(), &config)?;
+            remote.probe(false)?.ensure_is_node(&node.name, &ca_bundle)?;
+            Ok(remote)
         })
     }
 
-    /// Succeeds before the reboot, and once the Node shows the new boot. In between, the host would be rebooted again.
-    async fn check_not_rebooting(&self, host: &Remote, mark: &RebootMark) -> Result<()> {
-        let boot_id = host.output("cat /proc/sys/kernel/random/boot_id", "")?;
-        if mark.is_same_boot(boot_id.trim()) {
-            return Ok(());
-        }
-        let name = &host.name;
-        let node = self.api.get(&format!("/api/v1/nodes/{name}")).await?;
-        ensure!(
-            mark.has_rebooted(&node),
-            "{name}: the host is up, but its kubelet has not reported since the boot"
-        );
-        Ok(())
-    }
-
-    async fn check_quorum(&self, host: &Remote) -> Result<()> {
-        let mut servers = nodes::server_problems(&self.api, &self.nodes).await;
-        // A server that is down already may be rebooted.
-        servers.insert(host.name.clone(), None);
-        nodes::check_quorum(&servers, &self.arguments.skip.names)
-    }
-
-    async fn print_plan(&self, hosts: &[Remote]) -> Result<()> {
+    async fn print_plan(&self, nodes: &[ClusterNode]) -> Result<()> {
         let volumes = self.api.list("/api/v1/persistentvolumes", "").await?;
+        let objects = self.api.list("/api/v1/nodes", "").await?;
         output::line("plan:");
-        for Remote { name, .. } in hosts {
+        for ClusterNode { name, .. } in nodes {
             output::line(format_args!("  {name}: drain and reboot"));
-            for pod in workloads::pods_on(&self.api, name)
+            for pod in workloads::pods_on(self.api, name)
                 .await?
                 .iter()
                 .filter(|pod| drain::is_evictable(pod))
             {
                 let key = workloads::key(pod);
-                if let Some(reason) = drain::why_pinned(pod, &self.objects, &volumes) {
+                if let Some(reason) = drain::why_pinned(pod, &objects, &volumes) {
                     output::line(format_args!("    {key} cannot move, and is down meanwhile: {reason}"));
                 }
-                if is_evicted(pod)
+                if drain::is_evicted_for_reboot(pod)
                     && pod["spec"]["volumes"]
                         .as_array()
                         .into_iter()
@@ -251,84 +321,61 @@ impl Reboot<'_> {
         Ok(())
     }
 
-    async fn execute(&self, hosts: &[Remote], mut run: RebootRun, lease: &RolloutLease) -> Result<()> {
-        let api = &self.api;
-        for host in hosts {
-            lease.check()?;
-            let name = &host.name;
-            let current = match run.current.take().filter(|current| current.node == *name) {
-                Some(resumed) => {
-                    // A reboot that was already scheduled may have begun during the confirmation.
-                    self.wait_if_rebooting(name, async || self.check_not_rebooting(host, &resumed.mark).await)
-                        .await?;
-                    resumed
+    async fn follow(&self, operation: Operation) -> Result<Operation> {
+        let mut handled = BTreeSet::new();
+        let mut logged = None;
+        let assist = async |operation: &Operation| {
+            // The API or the host may be restarting, and the operation's timeout ends the retries.
+            let outcome = self.assist(operation, &mut handled).await;
+            Ok(outcome.unwrap_or_else(|error| {
+                let error = format!("{error:#}");
+                if logged.replace(error.clone()).as_ref() != Some(&error) {
+                    output::line(format_args!("warning: {error}"));
                 }
-                None => CurrentReboot {
-                    node: name.clone(),
-                    mark: RebootMark::new(&api.get(&format!("/api/v1/nodes/{name}")).await?),
-                    replicas: ReadyReplicas::count(api, name).await?,
-                },
-            };
-            run.current = Some(current.clone());
-            run.save(api).await?;
-            if self
-                .reboot(host, current, lease)
-                .await
-                .with_context(|| name.clone())?
-                .is_break()
-            {
-                ensure!(
-                    hosts.last().is_some_and(Remote::is_this_host),
-                    "the other nodes must wait until this host is back"
-                );
-                break;
-            }
-            run.done.insert(name.clone());
-        }
-        RebootRun::delete(api).await
+                ControlFlow::Continue(())
+            }))
+        };
+        let operation = operation::follow(self.api, operation, assist).await?;
+        operation::check(&operation).map_err(|error| {
+            anyhow!("{error:#}\nrun the command again to resume, or `keelson node reboot --cancel`")
+        })?;
+        legacy::forget_reboot(self.api).await?;
+        Ok(operation)
     }
 
-    /// Breaks if this host is about to go down.
-    async fn reboot(&self, host: &Remote, current: CurrentReboot, lease: &RolloutLease) -> Result<ControlFlow<()>> {
-        let CurrentReboot { mut mark, replicas, .. } = current;
-        let Self { api, arguments, .. } = self;
-        let name = &host.name;
-        let path = format!("/api/v1/nodes/{name}");
-        if !mark.has_rebooted(&api.get(&path).await?) {
-            self.progress.step(format_args!("{name}: draining"));
-            mark.unattended = host.is_this_host();
-            mark.save(api, name).await?;
-            drain::drain(api, name, is_evicted, arguments.timeout).await?;
-            if host.control_plane {
-                retry(API_TIMEOUT, async || self.check_quorum(host).await).await?;
-            }
-            lease.check()?;
-            if mark.unattended {
-                host.run(&format!("keelson config enable; {REBOOT_SCRIPT}"), "")?;
-                self.progress.step(format_args!(
-                    "{name}: rebooting this host, which uncordons itself once it is Ready"
-                ));
-                return Ok(ControlFlow::Break(()));
-            }
-            host.run(REBOOT_SCRIPT, "")?;
-            self.progress.step(format_args!("{name}: rebooting"));
+    /// Stands in for the agent of an older node. Breaks if this host is about to go down.
+    async fn assist(&self, operation: &Operation, handled: &mut BTreeSet<String>) -> Result<ControlFlow<()>> {
+        let is_handled = operation
+            .status
+            .current
+            .as_ref()
+            .is_none_or(|node| handled.contains(&node.name));
+        if is_handled {
+            return Ok(ControlFlow::Continue(()));
         }
-        let own = Vec::from_iter(self.nodes.iter().filter(|node| node.name == *name).cloned());
-        retry(arguments.timeout, async || {
-            ensure!(mark.is_back(&api.get(&path).await?), "the node has not come back Ready");
-            nodes::check_servers(api, &own).await?;
-            mark.clear(api, name).await
-        })
-        .await?;
-        self.progress
-            .step(format_args!("{name}: Ready; waiting for its workloads"));
-        replicas.wait_until_restored(api, arguments.timeout).await?;
-        self.progress.step(format_args!("{name}: done"));
+        let Some((name, action)) = operation::current_action(self.api, operation).await? else {
+            return Ok(ControlFlow::Continue(()));
+        };
+        let mut node = nodes::list(self.api).await?;
+        node.retain(|node| node.name == name);
+        if nodes::get(self.api, &name)
+            .await?
+            .as_ref()
+            .is_some_and(legacy::lacks_node_agent)
+        {
+            for host in self.connect(&node).await? {
+                host.run(&reboot::script(&action.boot_id)?, "")?;
+            }
+        }
+        handled.insert(name);
+        if node.iter().any(is_this_host) {
+            output::line("this host is rebooting; follow the rest with `kubectl get nodeoperations`");
+            return Ok(ControlFlow::Break(()));
+        }
         Ok(ControlFlow::Continue(()))
     }
 }
 
-/// A pod without a controller stays, and restarts with its node.
-fn is_evicted(pod: &Value) -> bool {
-    drain::is_evictable(pod) && workloads::controller(pod).is_some()
+fn is_this_host(node: &ClusterNode) -> bool {
+    this_node().is_some_and(|own| own.name == node.name && own.address == node.address)
 }

@@ -6,10 +6,11 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use diagnosis::{Check, Health, Problem, Report, Scope};
 use jiff::Timestamp;
+use keelson_api::node_operation::Phase;
 use keelson_host::cluster::config_store::StoredConfig;
 use keelson_host::cluster::lease;
 use keelson_host::cluster::nodes::{self, ClusterNode};
-use keelson_host::cluster::reboot_mark::{RebootMark, RebootRun};
+use keelson_host::cluster::reboot_mark::RebootMark;
 use keelson_host::node::bundle::NodeDescription;
 use keelson_host::node::containerd_registries::{self, RegistryProblem};
 use keelson_host::node::gateway::{self, GATEWAY};
@@ -279,32 +280,36 @@ async fn report_separate_clusters(nodes: &NodeList, members: &[member::MemberSta
     problems
 }
 
-/// Only an abandoned configuration change is a problem. A reboot's command may be waiting for its own host.
+/// Only an abandoned configuration change is a problem. After any other failure, the nodes are as they were or have their
+/// own line.
 async fn report_unfinished_work(nodes: &NodeList) -> Result<usize> {
     let api = nodes.api()?;
     let warn = |text: String| {
         output::line(format_args!("\nunfinished: {text}"));
         report::push("warnings", text);
     };
-    if let Some(RebootRun {
-        current: Some(current), ..
-    }) = RebootRun::read(&api).await?
-    {
-        warn(format!(
-            "the reboot of {}; unless it is running, repeat `keelson node reboot` or give it --cancel",
-            current.node
-        ));
-    } else {
-        for node in api.list("/api/v1/nodes", "").await? {
-            if let Some(name) = node["metadata"]["name"].as_str()
-                && node["spec"]["unschedulable"] == true
-                && RebootMark::of(&node).is_some()
-            {
-                warn(format!(
-                    "{name} is still cordoned for a reboot; run `keelson node reboot {name}` or `kubectl uncordon {name}`"
-                ));
+    let operations = crate::operation::list(&api).await?;
+    for (index, operation) in operations.iter().enumerate() {
+        let (name, status) = (operation.name(), &operation.status);
+        let details = match status.phase {
+            None => "waits for the agent of a control plane node".into(),
+            Some(Phase::Failed) if index == 0 && !operation.spec.cancel && status.rollback_cause.is_empty() => {
+                format!("has failed: {}", output::single_line(&status.message))
             }
-        }
+            Some(phase) if !status.has_ended() => format!("is {phase:?}"),
+            Some(_) => continue,
+        };
+        warn(format!(
+            "the NodeOperation {name} {details}; see `kubectl describe nodeoperation {name}`"
+        ));
+    }
+    if operations.iter().any(|operation| !operation.status.has_ended()) {
+        return Ok(0);
+    }
+    for (name, _) in RebootMark::list(&api).await? {
+        warn(format!(
+            "{name} is still cordoned for a reboot; once it is back, run `keelson node reboot --cancel`"
+        ));
     }
     let is_changing = async || {
         anyhow::Ok(

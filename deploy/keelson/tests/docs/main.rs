@@ -3,6 +3,7 @@
 //! `KEELSON_REGENERATE=1 cargo test --workspace --test docs` rewrites the generated pages. These tests need the
 //! workspace's binaries to be built.
 
+mod api;
 mod cli;
 mod cluster_config;
 mod configuration;

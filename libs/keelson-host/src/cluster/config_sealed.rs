@@ -116,7 +116,7 @@ fn secret_name(digest: &str) -> String {
 }
 
 /// Deletes the parts that no revision uses. The caller holds the rollout Lease.
-pub(crate) async fn collect_garbage(api: &ApiClient, stored: &StoredConfig) -> Result<()> {
+pub async fn collect_garbage(api: &ApiClient, stored: &StoredConfig) -> Result<()> {
     let revisions = stored
         .next
         .iter()

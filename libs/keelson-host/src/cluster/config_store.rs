@@ -2,7 +2,7 @@
 //!
 //! Nodes apply the configuration as root, and many add-ons may write Secrets. A node therefore accepts the Secret only
 //! if a rule of the ClusterRole names its digest. RBAC lets only those write a rule who hold its permission or may
-//! escalate, and only a wildcard grants this one.
+//! escalate, and only control-plane agents and a wildcard have this one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,6 @@ use sha2::{Digest, Sha256};
 use super::api::{ApiClient, status_code};
 use super::config_history::HistoryEntry;
 use super::config_sealed::SealedKeys;
-use super::workloads::Baseline;
 use crate::config::ClusterConfig;
 use crate::config::schema::strings;
 
@@ -83,8 +82,6 @@ pub struct StoredConfig {
     pub next: Option<Revision>,
     /// The nodes that may have `next`, in order.
     pub released: Vec<String>,
-    /// The last of them before its change, for a resumed rollout.
-    pub baseline: Option<Baseline>,
     /// The latest configurations, oldest first.
     #[serde(default)]
     pub history: Vec<HistoryEntry>,
@@ -248,7 +245,7 @@ impl NodeReport {
             .collect())
     }
 
-    pub(crate) fn of(node: &Value) -> Option<Self> {
+    pub fn of(node: &Value) -> Option<Self> {
         serde_json::from_str(node["metadata"]["annotations"][diagnosis::REPORT_ANNOTATION].as_str()?).ok()
     }
 }

@@ -7,7 +7,7 @@ use diagnosis::volume_fits_node;
 use serde_json::{Value, json};
 
 use super::api::{ApiClient, status_code};
-use super::workloads::{controller, has_condition, key, pods_on};
+use super::workloads::{controller, has_condition, key, pods_on, uid};
 use crate::system::output;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,39 +19,61 @@ pub fn is_evictable(pod: &Value) -> bool {
         && !super::workloads::is_static(pod)
 }
 
+/// A pod without a controller stays, and restarts with its node.
+pub fn is_evicted_for_reboot(pod: &Value) -> bool {
+    is_evictable(pod) && controller(pod).is_some()
+}
+
 /// Evicts the selected pods of a cordoned node, as their disruption budgets allow, and waits until they are gone.
 pub async fn drain(api: &ApiClient, node: &str, is_selected: fn(&Value) -> bool, timeout: Duration) -> Result<()> {
     let start = Instant::now();
-    let mut pods = Vec::from_iter(pods_on(api, node).await?.into_iter().filter(is_selected));
+    // Selected once, because a replacement that tolerates the cordon would be evicted forever.
+    let uids = select(api, node, is_selected).await?;
     let mut has_reported_budget = false;
-    while let Some(first) = pods.first() {
-        let mut obstacle = format!("{} has not terminated", key(first));
-        for pod in pods.iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()) {
-            let Err(error) = evict(api, pod).await else { continue };
-            match status_code(&error) {
-                Some(404 | 409) => continue,
-                Some(429) => obstacle = format!("{} cannot be evicted yet: {error:#}", key(pod)),
-                _ => return Err(error),
-            }
-            if !std::mem::replace(&mut has_reported_budget, true) {
-                output::line(&obstacle);
-            }
+    while let Some(obstacle) = evict_once(api, node, &uids).await? {
+        if matches!(obstacle, Obstacle::Refused { .. }) && !std::mem::replace(&mut has_reported_budget, true) {
+            output::line(&obstacle);
         }
         ensure!(start.elapsed() <= timeout, obstacle);
         tokio::time::sleep(POLL_INTERVAL).await;
-        // A replacement that tolerates the cordon would be evicted forever.
-        let is_known = |pod: &Value| {
-            pods.iter()
-                .any(|other| other["metadata"]["uid"] == pod["metadata"]["uid"])
-        };
-        pods = pods_on(api, node)
-            .await?
-            .into_iter()
-            .filter(is_selected)
-            .filter(is_known)
-            .collect();
     }
     Ok(())
+}
+
+/// The UIDs of some of a node's pods.
+pub async fn select(api: &ApiClient, node: &str, is_selected: fn(&Value) -> bool) -> Result<Vec<String>> {
+    let pods = pods_on(api, node).await?.into_iter().filter(is_selected);
+    Ok(pods.map(|pod| uid(&pod).to_owned()).collect())
+}
+
+/// Why a drain is not complete.
+#[derive(Debug, thiserror::Error)]
+pub enum Obstacle {
+    #[error("{0} has not terminated")]
+    Terminating(String),
+    #[error("{pod} cannot be evicted yet: {reason}")]
+    Refused { pod: String, reason: String },
+}
+
+/// Evicts those of the pods that their disruption budgets allow. `None` once all have gone or completed.
+pub async fn evict_once(api: &ApiClient, node: &str, uids: &[String]) -> Result<Option<Obstacle>> {
+    let mut pods = pods_on(api, node).await?;
+    pods.retain(|pod| is_evictable(pod) && uids.iter().any(|selected| selected == uid(pod)));
+    let mut obstacle = pods.first().map(|first| Obstacle::Terminating(key(first)));
+    for pod in pods.iter().filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()) {
+        let Err(error) = evict(api, pod).await else { continue };
+        match status_code(&error) {
+            Some(404 | 409) => {}
+            Some(429) => {
+                obstacle = Some(Obstacle::Refused {
+                    pod: key(pod),
+                    reason: format!("{error:#}"),
+                });
+            }
+            _ => return Err(error),
+        }
+    }
+    Ok(obstacle)
 }
 
 async fn evict(api: &ApiClient, pod: &Value) -> Result<Value> {

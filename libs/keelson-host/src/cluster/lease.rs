@@ -6,6 +6,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use client::TypedObject;
+use keelson_api::node_operation::{COMMAND_ANNOTATION, NodeOperationSpec, OPERATOR_ANNOTATION};
 use serde_json::{Value, json};
 
 use super::api::{ApiClient, status_code};
@@ -26,12 +28,48 @@ pub const HELD_VARIABLE: &str = "KEELSON_ROLLOUT_LEASE_HELD";
 /// Another command holds the Lease.
 #[derive(Debug, thiserror::Error)]
 #[error("{0} is changing the cluster; wait until it ends")]
-pub(crate) struct LeaseHeld(String);
+pub struct LeaseHeld(pub String);
 
 /// Renewed until it is dropped.
 pub struct RolloutLease {
     stop: mpsc::Sender<()>,
     renewer: Option<JoinHandle<()>>,
+}
+
+pub enum Attempt {
+    Acquired(RolloutLease),
+    /// With the holder's name.
+    Held(String),
+}
+
+/// Measures how long the Lease has not been renewed.
+#[derive(Default)]
+pub struct LeaseObserver {
+    last: Option<(Value, Instant)>,
+    unchanged_for: Duration,
+}
+
+impl LeaseObserver {
+    fn observe(&mut self, spec: &Value, now: Instant) -> Duration {
+        self.unchanged_for = match self.last.replace((spec.clone(), now)) {
+            // A longer gap is an outage, in which the holder could not renew either.
+            Some((previous, then)) if previous == *spec => self.unchanged_for + RENEW_INTERVAL.min(now - then),
+            _ => Duration::ZERO,
+        };
+        self.unchanged_for
+    }
+}
+
+/// The holder's name while an agent carries out an operation.
+pub fn holder_for(operation: &TypedObject<NodeOperationSpec>) -> String {
+    let own = format!("the NodeOperation {}", operation.name());
+    let origin = operation.annotation(COMMAND_ANNOTATION);
+    match origin.zip(operation.annotation(OPERATOR_ANNOTATION)) {
+        Some((command, operator)) => format!("`keelson {command}` of {operator} ({own})")
+            .escape_debug()
+            .to_string(),
+        None => own,
+    }
 }
 
 /// The user and host that run this command.
@@ -58,24 +96,43 @@ impl RolloutLease {
 
     pub fn acquire_for(api: &ApiClient, holder: &str, timeout: Duration) -> Result<Self> {
         let boot = boot_prefix()?;
-        let process = format!("{boot}{}", std::process::id());
         let deadline = Instant::now() + timeout;
         loop {
             let previous = block_on(wait_until_free(api, &boot, deadline))??;
-            let lease = json!({
-                "metadata": {"name": NAME, "annotations": {PROCESS_ANNOTATION: process}},
-                "spec": {"holderIdentity": holder, "leaseDurationSeconds": DURATION.as_secs(), "acquireTime": now(), "renewTime": now()},
-            });
-            let take = async || match write(api, &previous, lease.clone()).await {
-                Err(error) if status_code(&error) == Some(409) => Ok(false),
-                written => written.map(|()| true),
-            };
-            let is_taken = block_on(retry(OUTAGE_TIMEOUT.min(timeout), take))?
-                .with_context(|| format!("cannot acquire the Lease kube-system/{NAME}"))?;
-            if is_taken {
-                break;
+            if let Some(lease) = Self::take(api, holder, &previous, OUTAGE_TIMEOUT.min(timeout))? {
+                return Ok(lease);
             }
             ensure!(Instant::now() < deadline, LeaseHeld("another command".into()));
+        }
+    }
+
+    /// Does not wait. Call it every few seconds with the same `observer`, which notices an expiry.
+    pub fn try_acquire(api: &ApiClient, holder: &str, observer: &mut LeaseObserver) -> Result<Attempt> {
+        let previous = block_on(read(api))??;
+        let unchanged_for = observer.observe(&previous["spec"], Instant::now());
+        // A process that has lost its turn may not have managed to release the Lease.
+        let is_own = previous["metadata"]["annotations"][PROCESS_ANNOTATION] == own_process()?;
+        if let Some(other) = running_holder(&previous, &boot_prefix()?).filter(|_| !is_own && unchanged_for <= DURATION)
+        {
+            return Ok(Attempt::Held(other));
+        }
+        let lease = Self::take(api, holder, &previous, Duration::ZERO)?;
+        Ok(lease.map_or_else(|| Attempt::Held(holder.to_owned()), Attempt::Acquired))
+    }
+
+    /// `None` if another process was faster.
+    fn take(api: &ApiClient, holder: &str, previous: &Value, timeout: Duration) -> Result<Option<Self>> {
+        let process = own_process()?;
+        let lease = json!({
+            "metadata": {"name": NAME, "annotations": {PROCESS_ANNOTATION: process}},
+            "spec": {"holderIdentity": holder, "leaseDurationSeconds": DURATION.as_secs(), "acquireTime": now(), "renewTime": now()},
+        });
+        let take = async || match write(api, previous, lease.clone()).await {
+            Err(error) if status_code(&error) == Some(409) => Ok(false),
+            written => written.map(|()| true),
+        };
+        if !block_on(retry(timeout, take))?.with_context(|| format!("cannot acquire the Lease kube-system/{NAME}"))? {
+            return Ok(None);
         }
         let (stop, stopped) = mpsc::channel();
         let api = api.clone();
@@ -89,10 +146,10 @@ impl RolloutLease {
             }
             let _ = update(json!({"holderIdentity": null}));
         });
-        Ok(Self {
+        Ok(Some(Self {
             stop,
             renewer: Some(renewer),
-        })
+        }))
     }
 
     /// Fails if another command has taken over, as after this one was suspended.
@@ -127,6 +184,10 @@ pub async fn is_in_use(api: &ApiClient) -> Result<bool> {
         Err(error) if error.is::<LeaseHeld>() => Ok(true),
         Err(error) => Err(error),
     }
+}
+
+fn own_process() -> Result<String> {
+    Ok(format!("{}{}", boot_prefix()?, std::process::id()))
 }
 
 /// What precedes the PID in the annotation of a holder on this host.
@@ -189,4 +250,18 @@ fn running_holder(lease: &Value, own_boot: &str) -> Option<String> {
         .is_some_and(|pid| !Path::new("/proc").join(pid).exists());
     let holder = lease["spec"]["holderIdentity"].as_str().filter(|_| !has_ended)?;
     Some(holder.escape_debug().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outage_does_not_count_toward_the_expiry() {
+        let (mut observer, start) = (LeaseObserver::default(), Instant::now());
+        for (second, renewal, expected) in [(0, 1, 0), (1, 1, 1), (2, 1, 2), (100, 1, 4), (101, 2, 0)] {
+            let unchanged_for = observer.observe(&json!(renewal), start + Duration::from_secs(second));
+            assert_eq!(unchanged_for.as_secs(), expected, "{second}");
+        }
+    }
 }

@@ -2,7 +2,7 @@
 
 pub mod api;
 pub mod ca_rotation;
-pub(crate) mod config_history;
+pub mod config_history;
 pub mod config_objects;
 pub mod config_sealed;
 pub mod config_store;
@@ -13,6 +13,7 @@ pub mod exec;
 pub mod fencing;
 pub mod kubeconfig;
 pub mod lease;
+pub mod legacy;
 pub mod load_balancing;
 pub mod nodes;
 pub mod reboot_mark;

@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail, ensure};
+use api::Object;
+use api::core::v1::Node;
 use serde_json::Value;
 
-use super::api::ApiClient;
+use super::api::{ApiClient, percent_encode};
 
 /// Where running API servers publish their addresses.
 pub const API_ENDPOINTS_PATH: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
@@ -31,6 +33,29 @@ impl ClusterNode {
     pub fn server(&self) -> String {
         SocketAddr::new(self.address, 6443).to_string()
     }
+}
+
+pub async fn get(api: &ApiClient, name: &str) -> Result<Option<Node>> {
+    let node = api
+        .get_optional(&format!("/api/v1/nodes/{}", percent_encode(name)))
+        .await?;
+    Ok((!node.is_null()).then(|| Node::from_value(node)).transpose()?)
+}
+
+pub async fn list_objects(api: &ApiClient) -> Result<Vec<Node>> {
+    let nodes = api.list("/api/v1/nodes", "").await?.into_iter();
+    nodes.map(|node| Ok(Node::from_value(node)?)).collect()
+}
+
+/// The status of a condition, such as `True`.
+pub fn condition<'a>(node: &'a Node, r#type: &str) -> Option<&'a str> {
+    let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
+    Some(&conditions.find(|condition| condition.type_ == r#type)?.status)
+}
+
+pub fn boot_id(node: &Node) -> &str {
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    info.map_or("", |info| &info.boot_id)
 }
 
 pub async fn list(api: &ApiClient) -> Result<Vec<ClusterNode>> {

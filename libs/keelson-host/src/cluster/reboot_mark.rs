@@ -1,108 +1,85 @@
-//! The progress of `keelson node reboot`. The command trusts only its ConfigMap, because a node can write its own mark.
+//! The annotation that says why a Node is cordoned. A node can write its own, so it decides only about that cordon.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use anyhow::Result;
+use api::Object;
+use api::core::v1::Node;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::api::ApiClient;
-use super::workloads::{ReadyReplicas, has_condition};
+use super::nodes;
 
-const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
-const CONFIG_MAP: &str = "keelson-reboot";
-const ANNOTATION: &str = "keelson.dev/reboot";
+pub const ANNOTATION: &str = "keelson.dev/reboot";
 
-#[derive(Default, Serialize, Deserialize)]
-pub struct RebootRun {
-    pub done: BTreeSet<String>,
-    pub current: Option<CurrentReboot>,
-}
-
-#[derive(Clone, Serialize, Deserialize)]
-pub struct CurrentReboot {
-    pub node: String,
-    pub mark: RebootMark,
-    /// Before the drain.
-    pub replicas: ReadyReplicas,
-}
-
-impl RebootRun {
-    pub async fn read(api: &ApiClient) -> Result<Option<Self>> {
-        let object = api.get_optional(&format!("{CONFIG_MAPS}/{CONFIG_MAP}")).await?;
-        Ok(object["data"]["run"].as_str().map(serde_json::from_str).transpose()?)
-    }
-
-    pub async fn save(&self, api: &ApiClient) -> Result<()> {
-        api.upsert(
-            CONFIG_MAPS,
-            CONFIG_MAP,
-            json!({"data": {"run": serde_json::to_string(self)?}}),
-        )
-        .await
-    }
-
-    pub async fn delete(api: &ApiClient) -> Result<()> {
-        api.delete(&format!("{CONFIG_MAPS}/{CONFIG_MAP}")).await.map(drop)
-    }
-
-    pub fn is_current(&self, node: &str) -> bool {
-        self.current.as_ref().is_some_and(|current| current.node == node)
-    }
-}
-
-/// An annotation on the Node that is being rebooted.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RebootMark {
     /// The boot that is to end.
-    boot_id: Value,
-    /// Whether the command, rather than an operator, cordoned the node.
+    boot_id: Option<String>,
+    /// Whether the operation, rather than an operator, cordoned the node.
     uncordon: bool,
-    /// The command ran on this node, so its agent must finish.
+    /// Up to release 0.3.0: the command ran on this node, so its agent must finish.
     pub unattended: bool,
+    /// The NodeOperation, unless it is from an earlier release.
+    #[serde(default)]
+    pub operation: Option<String>,
+}
+
+fn is_cordoned(node: &Node) -> bool {
+    node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true)
 }
 
 impl RebootMark {
-    pub fn of(node: &Value) -> Option<Self> {
-        serde_json::from_str(node["metadata"]["annotations"][ANNOTATION].as_str()?).ok()
+    pub fn of(annotations: &BTreeMap<String, String>) -> Option<Self> {
+        serde_json::from_str(annotations.get(ANNOTATION)?).ok()
     }
 
-    pub fn new(node: &Value) -> Self {
-        Self {
-            boot_id: node["status"]["nodeInfo"]["bootID"].clone(),
-            uncordon: node["spec"]["unschedulable"] != true || Self::of(node).is_some_and(|earlier| earlier.uncordon),
+    /// Those of the cordoned nodes, with their names.
+    pub async fn list(api: &ApiClient) -> Result<Vec<(String, Self)>> {
+        let nodes = nodes::list_objects(api).await?;
+        let cordoned = nodes.iter().filter(|node| is_cordoned(node));
+        let marks = cordoned.filter_map(|node| Some((node.name().to_owned(), Self::of(node.annotations())?)));
+        Ok(marks.collect())
+    }
+
+    pub fn is_back(&self, node: &Node) -> bool {
+        self.boot_id.as_deref() != Some(nodes::boot_id(node)) && nodes::condition(node, "Ready") == Some("True")
+    }
+
+    /// Marks a node and cordons it in the same write.
+    pub async fn set(api: &ApiClient, node: &Node, operation: &str) -> Result<()> {
+        let earlier = Self::of(node.annotations());
+        let mark = Self {
+            boot_id: Some(nodes::boot_id(node).to_owned()),
+            uncordon: !is_cordoned(node) || earlier.as_ref().is_some_and(|earlier| earlier.uncordon),
             unattended: false,
+            operation: Some(operation.to_owned()),
+        };
+        if is_cordoned(node) && earlier.as_ref() == Some(&mark) {
+            return Ok(());
         }
+        let annotations = json!({ANNOTATION: serde_json::to_string(&mark)?});
+        let metadata = json!({"annotations": annotations, "resourceVersion": node.resource_version()});
+        let patch = json!({"metadata": metadata, "spec": {"unschedulable": true}});
+        api.patch(&format!("/api/v1/nodes/{}", node.name()), &patch)
+            .await
+            .map(drop)
     }
 
-    pub fn is_same_boot(&self, boot_id: &str) -> bool {
-        self.boot_id == boot_id
-    }
-
-    pub fn has_rebooted(&self, node: &Value) -> bool {
-        node["status"]["nodeInfo"]["bootID"] != self.boot_id
-    }
-
-    pub fn is_back(&self, node: &Value) -> bool {
-        self.has_rebooted(node) && has_condition(node, "Ready")
-    }
-
-    /// Stores the mark, and cordons the node in the same write.
-    pub async fn save(&self, api: &ApiClient, name: &str) -> Result<()> {
-        self.patch(api, name, Some(serde_json::to_string(self)?)).await
-    }
-
-    /// Removes the mark and its cordon.
-    pub async fn clear(&self, api: &ApiClient, name: &str) -> Result<()> {
-        self.patch(api, name, None).await
-    }
-
-    async fn patch(&self, api: &ApiClient, name: &str, annotation: Option<String>) -> Result<()> {
-        let mut patch = json!({"metadata": {"annotations": {ANNOTATION: annotation}}});
+    /// The merge patch that removes the mark and its cordon.
+    pub fn removal(&self) -> Value {
+        let mut patch = json!({"metadata": {"annotations": {ANNOTATION: null}}});
         if self.uncordon {
-            patch["spec"]["unschedulable"] = annotation.is_some().into();
+            patch["spec"]["unschedulable"] = false.into();
         }
-        api.patch(&format!("/api/v1/nodes/{name}"), &patch).await.map(drop)
+        patch
+    }
+
+    pub async fn clear(&self, api: &ApiClient, name: &str) -> Result<()> {
+        api.patch(&format!("/api/v1/nodes/{name}"), &self.removal())
+            .await
+            .map(drop)
     }
 }

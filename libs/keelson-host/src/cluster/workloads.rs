@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use diagnosis::Json;
-use serde::{Deserialize, Serialize};
+pub use keelson_api::node_operation::Baseline;
 use serde_json::Value;
 
 use super::api::ApiClient;
@@ -14,9 +14,9 @@ use super::rollout::retry;
 /// The kubelet looks for pressure every ten seconds.
 pub const OBSERVATION_PERIOD: Duration = Duration::from_secs(12);
 /// How long a pod may be unready, such as one that exited when an API server restarted.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const PRESSURE_CONDITIONS: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
-pub(crate) const OVERRIDE_ADVICE: &str = "if that is intended or unrelated, add --ignore-workloads";
+pub const OVERRIDE_ADVICE: &str = "if that is intended or unrelated, add --ignore-workloads";
 
 /// The PersistentVolumeClaims of a pod, including those of its ephemeral volumes.
 pub fn claim_names(pod: &Value) -> Vec<String> {
@@ -38,7 +38,7 @@ pub struct WorkloadsFlag {
     pub ignore_workloads: bool,
     /// Do not roll back for pods of this namespace that stop being Ready. Can be repeated.
     #[arg(long, value_name = "NAME", value_parser = crate::pki::node_name)]
-    ignore_namespace: Vec<String>,
+    pub ignore_namespace: Vec<String>,
 }
 
 impl WorkloadsFlag {
@@ -89,81 +89,77 @@ pub async fn pods_on(api: &ApiClient, node: &str) -> Result<Vec<Value>> {
         .await
 }
 
-/// A node before a change.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Baseline {
-    pub node: String,
-    pressure: Vec<String>,
-    ready_pod_uids: Vec<Value>,
+pub(super) fn uid(pod: &Value) -> &str {
+    pod["metadata"]["uid"].text()
 }
 
-impl Baseline {
-    pub async fn take(api: &ApiClient, node: &str) -> Result<Self> {
-        let object = api.get_optional(&format!("/api/v1/nodes/{node}")).await?;
-        Ok(Self::new(node, &object, &pods_on(api, node).await?))
-    }
+/// A node before a change.
+pub async fn take_baseline(api: &ApiClient, node: &str) -> Result<Baseline> {
+    let object = api.get_optional(&format!("/api/v1/nodes/{node}")).await?;
+    Ok(baseline(node, &object, &pods_on(api, node).await?))
+}
 
-    fn new(name: &str, node: &Value, pods: &[Value]) -> Self {
-        Self {
-            node: name.to_owned(),
-            pressure: PRESSURE_CONDITIONS
-                .into_iter()
-                .filter(|kind| has_condition(node, kind))
-                .map(String::from)
-                .collect(),
-            ready_pod_uids: pods
-                .iter()
-                .filter(|pod| has_condition(pod, "Ready"))
-                .map(|pod| pod["metadata"]["uid"].clone())
-                .collect(),
+fn baseline(name: &str, node: &Value, pods: &[Value]) -> Baseline {
+    let pressure = PRESSURE_CONDITIONS.into_iter().filter(|kind| has_condition(node, kind));
+    let ready = pods.iter().filter(|pod| has_condition(pod, "Ready"));
+    Baseline {
+        node: name.to_owned(),
+        pressure: pressure.map(String::from).collect(),
+        ready_pod_uids: ready.map(|pod| uid(pod).to_owned()).collect(),
+    }
+}
+
+fn new_pressure(baseline: &Baseline, node: &Value) -> Option<&'static str> {
+    PRESSURE_CONDITIONS
+        .into_iter()
+        .find(|kind| has_condition(node, kind) && !baseline.pressure.iter().any(|previous| previous == kind))
+}
+
+/// A pod that was deleted or ran to its end does not count. Without pressure, an eviction is for its own limits.
+fn is_harmed(baseline: &Baseline, pod: &Value) -> bool {
+    let status = &pod["status"];
+    let has_finished = (status["phase"] == "Succeeded" || status["phase"] == "Failed")
+        && matches!(status["reason"].as_str(), None | Some("DeadlineExceeded" | "Evicted"));
+    baseline.ready_pod_uids.iter().any(|ready| ready == uid(pod))
+        && !has_condition(pod, "Ready")
+        && !has_finished
+        && pod["metadata"]["deletionTimestamp"].is_null()
+}
+
+/// What has become worse on a node.
+#[derive(Debug, thiserror::Error)]
+pub enum Harm {
+    #[error("{node} now has {condition} ({OVERRIDE_ADVICE})")]
+    Pressure { node: String, condition: &'static str },
+    /// It may still recover.
+    #[error("the pod {pod} on {node} is no longer Ready ({OVERRIDE_ADVICE} or --ignore-namespace)")]
+    UnreadyPod { node: String, pod: String },
+}
+
+pub async fn find_harm(api: &ApiClient, baseline: &Baseline, ignored_namespaces: &[String]) -> Result<Option<Harm>> {
+    let node = baseline.node.clone();
+    if let Some(condition) = new_pressure(baseline, &api.get_optional(&format!("/api/v1/nodes/{node}")).await?) {
+        return Ok(Some(Harm::Pressure { node, condition }));
+    }
+    let pods = pods_on(api, &node).await?;
+    let counts = |pod: &&Value| !ignored_namespaces.iter().any(|name| name == pod.namespace());
+    let harmed = pods.iter().filter(counts).find(|pod| is_harmed(baseline, pod));
+    Ok(harmed.map(|pod| Harm::UnreadyPod { node, pod: key(pod) }))
+}
+
+/// Fails at once on new pressure, and otherwise if the pods that were Ready do not recover.
+pub async fn check_baseline(api: &ApiClient, baseline: &Baseline, flags: &WorkloadsFlag) -> Result<()> {
+    let harm = retry(RECOVERY_TIMEOUT, async || {
+        match find_harm(api, baseline, &flags.ignore_namespace).await? {
+            Some(harm @ Harm::UnreadyPod { .. }) => bail!(harm),
+            harm => Ok(harm),
         }
-    }
-
-    fn new_pressure(&self, node: &Value) -> Option<&'static str> {
-        PRESSURE_CONDITIONS
-            .into_iter()
-            .find(|kind| has_condition(node, kind) && !self.pressure.iter().any(|previous| previous == kind))
-    }
-
-    /// A pod that was deleted or ran to its end does not count. Without pressure, an eviction is for its own limits.
-    fn is_harmed(&self, pod: &Value) -> bool {
-        let status = &pod["status"];
-        let has_finished = (status["phase"] == "Succeeded" || status["phase"] == "Failed")
-            && matches!(status["reason"].as_str(), None | Some("DeadlineExceeded" | "Evicted"));
-        self.ready_pod_uids.contains(&pod["metadata"]["uid"])
-            && !has_condition(pod, "Ready")
-            && !has_finished
-            && pod["metadata"]["deletionTimestamp"].is_null()
-    }
-
-    /// Fails at once on new pressure, and otherwise if the pods that were Ready do not recover.
-    pub async fn check(&self, api: &ApiClient, flags: &WorkloadsFlag) -> Result<()> {
-        let name = &self.node;
-        let pressure = retry(RECOVERY_TIMEOUT, async || {
-            let pressure = self.new_pressure(&api.get_optional(&format!("/api/v1/nodes/{name}")).await?);
-            if pressure.is_none()
-                && let Some(pod) = pods_on(api, name)
-                    .await?
-                    .iter()
-                    .find(|pod| self.is_harmed(pod) && !flags.ignores(pod))
-            {
-                bail!(
-                    "the pod {} on {name} is no longer Ready ({OVERRIDE_ADVICE} or --ignore-namespace)",
-                    key(pod)
-                );
-            }
-            Ok(pressure)
-        });
-        match pressure.await? {
-            Some(condition) => bail!("{name} now has {condition} ({OVERRIDE_ADVICE})"),
-            None => Ok(()),
-        }
-    }
+    });
+    harm.await?.map_or(Ok(()), |harm| Err(harm.into()))
 }
 
 /// The number of ready replicas of each workload with a pod on a node, by the workload's path.
-#[derive(Clone, Default, Serialize, Deserialize)]
-pub struct ReadyReplicas(BTreeMap<String, u64>);
+pub struct ReadyReplicas(pub BTreeMap<String, u64>);
 
 impl ReadyReplicas {
     pub async fn count(api: &ApiClient, node: &str) -> Result<Self> {
@@ -179,22 +175,19 @@ impl ReadyReplicas {
         Ok(Self(counts))
     }
 
-    /// Waits until each has as many again, or as many as it now wants.
-    pub async fn wait_until_restored(&self, api: &ApiClient, timeout: Duration) -> Result<()> {
-        retry(timeout, async || {
-            for (path, before) in &self.0 {
-                let workload = api.get_optional(path).await?;
-                let [ready, desired] = ready_and_desired(&workload);
-                ensure!(
-                    ready >= desired.min(*before),
-                    "the {} {} has {ready} of its {before} Ready pods",
-                    workload["kind"].as_str().unwrap_or_default(),
-                    key(&workload)
-                );
-            }
-            Ok(())
-        })
-        .await
+    /// Fails until each has as many again, or as many as it now wants.
+    pub async fn check(&self, api: &ApiClient) -> Result<()> {
+        for (path, before) in &self.0 {
+            let workload = api.get_optional(path).await?;
+            let [ready, desired] = ready_and_desired(&workload);
+            ensure!(
+                ready >= desired.min(*before),
+                "the {} {} has {ready} of its {before} Ready pods",
+                workload["kind"].as_str().unwrap_or_default(),
+                key(&workload)
+            );
+        }
+        Ok(())
     }
 }
 
@@ -233,13 +226,13 @@ mod tests {
 
     #[test]
     fn only_what_got_worse_counts() {
-        let baseline = Baseline::new("n", &with_condition("PIDPressure"), &[with_condition("Ready")]);
-        assert_eq!(baseline.new_pressure(&with_condition("PIDPressure")), None);
+        let baseline = baseline("n", &with_condition("PIDPressure"), &[with_condition("Ready")]);
+        assert_eq!(new_pressure(&baseline, &with_condition("PIDPressure")), None);
         assert_eq!(
-            baseline.new_pressure(&with_condition("DiskPressure")),
+            new_pressure(&baseline, &with_condition("DiskPressure")),
             Some("DiskPressure")
         );
-        assert!(!baseline.is_harmed(&with_condition("Ready")));
+        assert!(!is_harmed(&baseline, &with_condition("Ready")));
         for (uid, deleted, phase, reason, expected) in [
             ("a", None, "Running", None, true),
             ("a", None, "Failed", Some("OutOfpods"), true),
@@ -250,7 +243,7 @@ mod tests {
             ("new", None, "Pending", None, false),
         ] {
             let pod = json!({"metadata": {"uid": uid, "deletionTimestamp": deleted}, "status": {"phase": phase, "reason": reason}});
-            assert_eq!(baseline.is_harmed(&pod), expected, "{pod}");
+            assert_eq!(is_harmed(&baseline, &pod), expected, "{pod}");
         }
     }
 }

@@ -26,6 +26,7 @@ pub mod node_list;
 pub mod node_volumes;
 pub mod overlap;
 pub mod preflight;
+pub mod reboot;
 pub mod rehearsal;
 pub mod rehearsal_volumes;
 pub mod renewal;

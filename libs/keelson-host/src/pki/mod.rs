@@ -24,7 +24,7 @@ pub mod rotation;
 pub(crate) use authority::{CaKind, CertificateAuthority};
 pub use certificate::CertificateInfo;
 pub use directories::ensure_cluster;
-pub(crate) use directories::{copy_keys, replace_shared_keys, shared_keys};
+pub use directories::{copy_keys, replace_shared_keys, shared_keys};
 pub use files::write_private;
 pub use lifetime::Lifetime;
 pub use plan::{AGENT, ApiNames, PkiCluster, PkiNode};

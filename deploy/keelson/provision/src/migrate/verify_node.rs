@@ -8,7 +8,7 @@ use diagnosis::Json;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::rollout::retry;
 use keelson_host::cluster::workloads::{
-    Baseline, OBSERVATION_PERIOD, WorkloadsFlag, has_condition, is_static, pods_on,
+    Baseline, OBSERVATION_PERIOD, WorkloadsFlag, check_baseline, has_condition, is_static, pods_on, take_baseline,
 };
 use keelson_host::config::ClusterConfig;
 use serde_json::Value;
@@ -48,7 +48,7 @@ pub struct NodeBeforeSwitch {
 
 impl NodeBeforeSwitch {
     pub async fn read(api: &ApiClient, node: &str) -> Result<Self> {
-        let read = async || Ok((pods_on(api, node).await?, Baseline::take(api, node).await?));
+        let read = async || Ok((pods_on(api, node).await?, take_baseline(api, node).await?));
         let (pods, baseline) = retry(API_TIMEOUT, read).await?;
         let stable = pods.iter().filter(|pod| has_condition(pod, "Ready") && !is_static(pod));
         let containers = stable.map(|pod| (pod["metadata"]["uid"].text().to_owned(), container_ids(pod)));
@@ -75,7 +75,7 @@ impl NodeBeforeSwitch {
             return Ok(());
         }
         tokio::time::sleep(OBSERVATION_PERIOD).await;
-        self.baseline.check(api, flags).await?;
+        check_baseline(api, &self.baseline, flags).await?;
         let pods = retry(API_TIMEOUT, async || pods_on(api, name).await).await?;
         let has_restarted = |pod: &&Value| {
             let before = self.containers.get(pod["metadata"]["uid"].text());

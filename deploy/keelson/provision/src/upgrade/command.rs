@@ -15,7 +15,7 @@ use keelson_core::release::contents::{self, ReleaseBinary, UpgradeRelease};
 use keelson_core::release::source::{self, Verification, VerificationFlags};
 use keelson_host::cluster::lease::RolloutLease;
 use keelson_host::cluster::nodes;
-use keelson_host::cluster::workloads::{Baseline, OBSERVATION_PERIOD, WorkloadsFlag};
+use keelson_host::cluster::workloads::{Baseline, OBSERVATION_PERIOD, WorkloadsFlag, check_baseline, take_baseline};
 use keelson_host::node::bundle::NodeDescription;
 use keelson_host::node::files::{read_file, write_file};
 use keelson_host::node::maintenance::{self, Urgency};
@@ -189,7 +189,7 @@ fn upgrade_this_node(
     let api = node::client_as("kubelet")?;
     kept.begin()?;
     let is_resumed = saved.is_some();
-    let baseline = saved.map_or_else(|| block_on(Baseline::take(&api, &node.name))?, Ok)?;
+    let baseline = saved.map_or_else(|| block_on(take_baseline(&api, &node.name))?, Ok)?;
     write_file(BASELINE_FILE, Some(&serde_json::to_string(&baseline)?), true)?;
     let is_continued = !kept.components().is_empty();
     for component in &steps {
@@ -214,7 +214,7 @@ fn upgrade_this_node(
             this.progress.step("watching this node's workloads");
             std::thread::sleep(OBSERVATION_PERIOD);
         }
-        if let Err(error) = block_on(baseline.check(&api, &arguments.workloads))? {
+        if let Err(error) = block_on(check_baseline(&api, &baseline, &arguments.workloads))? {
             failure = Some(format!("{error:#}"));
             // The API server of an earlier pass stays, because other nodes may depend on its version by now.
             let mut replaced = kept.components();

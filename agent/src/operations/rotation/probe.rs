@@ -9,9 +9,10 @@ use keelson_host::cluster::api::{self, ApiClient, ApiCredentials};
 use keelson_host::cluster::nodes::ClusterNode;
 use keelson_host::pki::rotation::{CaProbe, CaRotation, PROBE_USER};
 
-use super::plan::{ObservedTrust, ProbedNode};
+use super::trust::ObservedTrust;
 
 const KUBELET_PORT: u16 = 10250;
+pub(super) const PARALLEL_PROBES: usize = 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProbeResult {
@@ -25,8 +26,8 @@ enum ProbeResult {
     Allowed,
 }
 
-/// Probes a node. `administrator` is used for the checks that need permissions.
-pub async fn probe_node(administrator: &ApiClient, change: &CaRotation, machine: &ClusterNode) -> ProbedNode {
+/// `agent` is used for the checks that need permissions.
+pub(super) async fn probe_node(agent: &ApiClient, change: &CaRotation, machine: &ClusterNode) -> ObservedTrust {
     let kubelet = SocketAddr::new(machine.address, KUBELET_PORT).to_string();
     let mut servers = vec![(kubelet, "/pods")];
     if machine.control_plane {
@@ -55,7 +56,7 @@ pub async fn probe_node(administrator: &ApiClient, change: &CaRotation, machine:
         }
     }
     if machine.control_plane {
-        match administrator.at(machine.server()).read("/openid/v1/jwks").await {
+        match agent.at(machine.server()).read("/openid/v1/jwks").await {
             Ok(keys) => {
                 let keys = String::from_utf8_lossy(&keys).into_owned();
                 seen.has_old_tokens = change
@@ -66,11 +67,7 @@ pub async fn probe_node(administrator: &ApiClient, change: &CaRotation, machine:
             Err(_) => seen.answers = false,
         }
     }
-    ProbedNode {
-        name: machine.name.clone(),
-        control_plane: machine.control_plane,
-        seen,
-    }
+    seen
 }
 
 /// Sends a request with the probe certificate of `caller`, verifying the server against the CA of `shown`.

@@ -1,0 +1,29 @@
+//! Carries out NodeOperations, on control-plane nodes.
+//!
+//! [`plan`] is the state machine that all operations share, and [`step`] performs its current step. A
+//! [`step::Procedure`] supplies what differs: [`reboot`], [`reconfigure`] and [`rotation`].
+//!
+//! The status names a step before any of its effects, and every effect can be repeated. Whichever agent holds the rollout
+//! Lease therefore resumes from the status alone.
+
+mod cleanup;
+mod cluster;
+mod controller;
+mod plan;
+mod reboot;
+mod reconfigure;
+mod rotation;
+#[cfg(test)]
+mod simulation;
+mod step;
+
+use keelson_api::node_operation::NodeOperationSpec;
+
+use crate::context::Context;
+
+type Operation = client::TypedObject<NodeOperationSpec>;
+
+pub(crate) fn start(context: &Context) {
+    let cleanup = cleanup::start(context);
+    controller::start(context, cleanup);
+}

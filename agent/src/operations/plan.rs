@@ -1,0 +1,440 @@
+//! The state machine of an operation: its next status, given the outcome of the current step. No I/O.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use keelson_api::node_operation::{
+    Baseline, COMPLETE, CurrentNode, FAILED, NodeOperationSpec as Spec, NodeOperationStatus as Status, NodeProgress,
+    NodeState, OperationType, PROGRESSING, Phase, Stage, Step,
+};
+use keelson_host::cluster::workloads::{OBSERVATION_PERIOD, RECOVERY_TIMEOUT};
+use keelson_host::system::output::single_line;
+
+/// How long the API may be unavailable, such as during a leader election.
+const API_TIMEOUT: Duration = Duration::from_secs(60);
+/// systemd gives an API server five minutes to start, after which the node restores its settings.
+const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(420);
+/// For a renewal, and for the daemons to load its certificates.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long the pods that a new taint evicts may take to become Ready elsewhere.
+const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(120);
+/// An operation that has stood still for this much longer than its step may take is not resumed, because no operator
+/// expects it any more. It may come from a backup. The margin also covers the differences between the hosts' clocks.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+/// A probe may take longer to fail than its node is observed, so this many of the latest nodes are checked after each.
+const WATCHED_NODES: usize = 5;
+const MAX_NOTICES: usize = 100;
+const MAX_MESSAGE_CHARS: usize = 4096;
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Outcome {
+    /// The step is complete.
+    Done,
+    Planned(Pass),
+    Prepared(CurrentNode, Option<Baseline>),
+    /// The node is cordoned, and these pods are to be evicted.
+    Cordoned(Vec<String>),
+    /// The operation goes on without the current node.
+    Left(NodeState),
+    /// The operation goes through the nodes again.
+    NextStage,
+    Waiting(String),
+    Failed(String),
+}
+
+/// One way through the nodes.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Pass {
+    pub stage: Option<Stage>,
+    pub nodes: Vec<NodeProgress>,
+    pub notices: Vec<String>,
+}
+
+/// Whether an operation that has not started ends without the Lease. A canceled configuration must still be discarded.
+pub(super) fn ends_unstarted(spec: &Spec, status: &Status) -> bool {
+    spec.cancel && !status.is_running() && spec.r#type != OperationType::Reconfigure
+}
+
+pub(super) fn pending(status: &Status, obstacle: &str, now: Timestamp) -> Status {
+    let mut status = status.clone();
+    status.phase = Some(Phase::Pending);
+    status.message = format!("waiting for {obstacle}");
+    summarized(status, now)
+}
+
+/// The transitions that need no look at the cluster. `is_resumed` is set if this agent did not write the status.
+pub(super) fn redirect(spec: &Spec, status: &Status, is_resumed: bool, now: Timestamp) -> Option<Status> {
+    let mut status = status.clone();
+    // The last step makes the change final, so it is neither canceled nor abandoned.
+    let can_stop = status.phase != Some(Phase::RollingBack) && status.step != Some(Step::Finishing);
+    let idle = status.step_start_time.map(|start| now.duration_since(start.0));
+    let idle = idle.and_then(|idle| Duration::try_from(idle).ok()).unwrap_or_default();
+    let is_skipped = |node: &CurrentNode| spec.skip_nodes.contains(&node.name);
+    if spec.cancel && can_stop {
+        stop(spec, &mut status, "canceled", now);
+    } else if !status.is_running() {
+        status.phase = Some(Phase::Running);
+        status.start_time = Some(now.into());
+        begin(&mut status, Step::Planning, now);
+    } else if is_resumed && can_stop && idle > timeout(spec, &status) + ABANDONED_AFTER {
+        let cause = "the operation has stood still for over an hour, as after a restore or an outage";
+        stop(spec, &mut status, cause, now);
+    } else if status.current.as_ref().is_some_and(is_skipped) {
+        leave_node(&mut status, NodeState::Skipped, now);
+    } else {
+        return None;
+    }
+    Some(summarized(status, now))
+}
+
+/// `elapsed` is how long this agent has been at the current step.
+pub(super) fn advance(spec: &Spec, status: &Status, outcome: Outcome, elapsed: Duration, now: Timestamp) -> Status {
+    let mut status = status.clone();
+    let about_node = |status: &Status, text: &str| {
+        // The text may quote a node.
+        let text = String::from_iter(single_line(text).chars().take(MAX_MESSAGE_CHARS));
+        match &status.current {
+            Some(node) => format!("{}: {text}", node.name),
+            None => text,
+        }
+    };
+    match outcome {
+        Outcome::Waiting(reason) if elapsed <= timeout(spec, &status) => status.message = about_node(&status, &reason),
+        Outcome::Waiting(cause) | Outcome::Failed(cause) => {
+            let cause = about_node(&status, &cause);
+            stop(spec, &mut status, &cause, now);
+        }
+        Outcome::Planned(pass) => {
+            status.stage = pass.stage;
+            status.nodes = pass.nodes;
+            status.notices.extend(pass.notices);
+            status.notices.truncate(MAX_NOTICES);
+            begin_next_node(&mut status, now);
+        }
+        Outcome::Prepared(node, baseline) => {
+            status.current = Some(node);
+            status.baselines.extend(baseline);
+            status
+                .baselines
+                .drain(..status.baselines.len().saturating_sub(WATCHED_NODES));
+            let drains = spec.r#type == OperationType::Reboot;
+            begin(&mut status, if drains { Step::Draining } else { Step::Applying }, now);
+        }
+        Outcome::Cordoned(pods) => {
+            if let Some(node) = &mut status.current {
+                node.drained_pod_uids = Some(pods);
+            }
+        }
+        Outcome::Left(state) => leave_node(&mut status, state, now),
+        Outcome::NextStage => begin(&mut status, Step::Planning, now),
+        Outcome::Done => match status.step {
+            Some(Step::Draining) => begin(&mut status, Step::Applying, now),
+            Some(Step::Applying) => begin(&mut status, Step::Verifying, now),
+            Some(Step::Verifying) if watches_workloads(spec, &status) => {
+                begin(&mut status, Step::WatchingWorkloads, now);
+            }
+            Some(Step::Finishing) => finish(spec, &mut status, now),
+            _ => leave_node(&mut status, NodeState::Done, now),
+        },
+    }
+    summarized(status, now)
+}
+
+fn timeout(spec: &Spec, status: &Status) -> Duration {
+    if let Some(reboot) = spec.reboot.as_ref().filter(|_| status.step != Some(Step::Finishing)) {
+        let timeout = Duration::from_secs(reboot.timeout_seconds.unsigned_abs().into());
+        return match status.step {
+            Some(Step::Preparing) => timeout.min(API_TIMEOUT),
+            _ => timeout,
+        };
+    }
+    let displaces_pods = status
+        .current
+        .as_ref()
+        .is_some_and(|node| !node.ready_replicas.is_empty());
+    match status.step {
+        Some(Step::Applying) if spec.r#type == OperationType::Reconfigure => CONFIGURE_TIMEOUT,
+        Some(Step::Applying) => RENEW_TIMEOUT,
+        Some(Step::WatchingWorkloads) if displaces_pods => OBSERVATION_PERIOD + RESCHEDULE_TIMEOUT,
+        Some(Step::WatchingWorkloads) => OBSERVATION_PERIOD + RECOVERY_TIMEOUT,
+        _ => API_TIMEOUT,
+    }
+}
+
+fn watches_workloads(spec: &Spec, status: &Status) -> bool {
+    let latest = status.baselines.last().map(|baseline| &baseline.node);
+    spec.r#type == OperationType::Reboot || latest.is_some_and(|latest| Some(latest) == current_name(status))
+}
+
+fn current_name(status: &Status) -> Option<&String> {
+    status.current.as_ref().map(|node| &node.name)
+}
+
+fn begin(status: &mut Status, step: Step, now: Timestamp) {
+    status.step = Some(step);
+    status.step_start_time = Some(now.into());
+    status.message.clear();
+}
+
+fn begin_next_node(status: &mut Status, now: Timestamp) {
+    let next = status.nodes.iter().find(|node| node.state == NodeState::Pending);
+    status.current = next.map(|node| CurrentNode {
+        name: node.name.clone(),
+        ..CurrentNode::default()
+    });
+    begin(
+        status,
+        if next.is_some() {
+            Step::Preparing
+        } else {
+            Step::Finishing
+        },
+        now,
+    );
+}
+
+fn leave_node(status: &mut Status, state: NodeState, now: Timestamp) {
+    let name = current_name(status).cloned();
+    if let Some(node) = status.nodes.iter_mut().find(|node| Some(&node.name) == name.as_ref()) {
+        node.state = state;
+    }
+    begin_next_node(status, now);
+}
+
+fn stop(spec: &Spec, status: &mut Status, cause: &str, now: Timestamp) {
+    if status.phase == Some(Phase::RollingBack) {
+        let first = &status.rollback_cause;
+        let message =
+            format!("{first}; the rollback is incomplete ({cause}); finish it with `keelson config rollback`");
+        end(status, Phase::Failed, message, now);
+    } else if spec.r#type == OperationType::Reconfigure && status.step != Some(Step::Finishing) {
+        status.phase = Some(Phase::RollingBack);
+        status.start_time.get_or_insert(now.into());
+        status.rollback_cause = cause.to_owned();
+        status.current = None;
+        status.baselines.clear();
+        begin(status, Step::Planning, now);
+    } else {
+        let is_canceled = spec.cancel && status.step != Some(Step::Finishing);
+        let phase = if is_canceled { Phase::Canceled } else { Phase::Failed };
+        end(status, phase, cause.to_owned(), now);
+    }
+}
+
+fn finish(spec: &Spec, status: &mut Status, now: Timestamp) {
+    status.step = None;
+    status.baselines.clear();
+    if status.phase != Some(Phase::RollingBack) {
+        return end(status, Phase::Succeeded, String::new(), now);
+    }
+    let message = format!("{}; the change was rolled back", status.rollback_cause);
+    end(
+        status,
+        if spec.cancel { Phase::Canceled } else { Phase::Failed },
+        message,
+        now,
+    );
+}
+
+fn end(status: &mut Status, phase: Phase, message: String, now: Timestamp) {
+    status.phase = Some(phase);
+    status.message = message;
+    status.completion_time = Some(now.into());
+}
+
+/// Fills in the fields that derive from the others.
+fn summarized(mut status: Status, now: Timestamp) -> Status {
+    if !status.nodes.is_empty() {
+        let finished = status.nodes.iter().filter(|node| node.state != NodeState::Pending);
+        status.progress = format!("{}/{}", finished.count(), status.nodes.len());
+    }
+    let Some(phase) = status.phase else { return status };
+    let reason = format!("{phase:?}");
+    for (condition, holds) in [
+        (PROGRESSING, status.is_running()),
+        (COMPLETE, phase == Phase::Succeeded),
+        (FAILED, matches!(phase, Phase::Failed | Phase::Canceled)),
+    ] {
+        let message = if holds { status.message.as_str() } else { "" };
+        status.conditions.set(condition, holds, &reason, message, now);
+    }
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use keelson_api::node_operation::Reboot;
+
+    use super::*;
+
+    const NOW: Timestamp = Timestamp::constant(1_000_000, 0);
+
+    fn spec(r#type: OperationType) -> Spec {
+        let reboot = Reboot {
+            timeout_seconds: 900,
+            ..Reboot::default()
+        };
+        Spec {
+            r#type,
+            reboot: (r#type == OperationType::Reboot).then_some(reboot),
+            ..Spec::default()
+        }
+    }
+
+    /// At the first of the nodes `a` and `b`.
+    fn at(phase: Phase, step: Step) -> Status {
+        let node = |name: &str| NodeProgress {
+            name: name.into(),
+            control_plane: false,
+            state: NodeState::Pending,
+        };
+        let mut status = Status {
+            phase: Some(phase),
+            nodes: vec![node("a"), node("b")],
+            rollback_cause: "first".into(),
+            ..Status::default()
+        };
+        begin_next_node(&mut status, NOW);
+        status.step = Some(step);
+        status
+    }
+
+    fn summary(status: &Status) -> String {
+        let node = current_name(status).map_or("-", String::as_str);
+        let step = status.step.map_or("-".into(), |step| format!("{step:?}"));
+        let text = format!("{:?} {step} {node} {}", status.phase.unwrap(), status.message);
+        text.trim_end().to_owned()
+    }
+
+    #[test]
+    fn outcome_decides_the_next_step() {
+        use OperationType::{Reboot, Reconfigure, RotateCa};
+        use Phase::{RollingBack, Running};
+        use Step::{Applying, Draining, Finishing, Verifying, WatchingWorkloads};
+        let waiting = || Outcome::Waiting("slow".into());
+        let failed = || Outcome::Failed("bad\nline".into());
+        for (r#type, phase, step, outcome, seconds, expected) in [
+            (Reboot, Running, Draining, waiting(), 900, "Running Draining a a: slow"),
+            (Reboot, Running, Draining, waiting(), 901, "Failed Draining a a: slow"),
+            (
+                Reboot,
+                Running,
+                Verifying,
+                Outcome::Done,
+                0,
+                "Running WatchingWorkloads a",
+            ),
+            (
+                Reboot,
+                Running,
+                WatchingWorkloads,
+                Outcome::Done,
+                0,
+                "Running Preparing b",
+            ),
+            (RotateCa, Running, Verifying, Outcome::Done, 0, "Running Preparing b"),
+            (
+                RotateCa,
+                Running,
+                Applying,
+                failed(),
+                0,
+                "Failed Applying a a: bad line",
+            ),
+            (
+                Reconfigure,
+                Running,
+                Applying,
+                waiting(),
+                420,
+                "Running Applying a a: slow",
+            ),
+            (Reconfigure, Running, Applying, failed(), 0, "RollingBack Planning -"),
+            (
+                Reconfigure,
+                Running,
+                Finishing,
+                failed(),
+                0,
+                "Failed Finishing a a: bad line",
+            ),
+            (
+                Reconfigure,
+                RollingBack,
+                Finishing,
+                Outcome::Done,
+                0,
+                "Failed - a first; the change was rolled back",
+            ),
+            (
+                Reconfigure,
+                RollingBack,
+                Verifying,
+                waiting(),
+                61,
+                "Failed Verifying a first; the rollback is incomplete (a: slow); finish it with `keelson config rollback`",
+            ),
+        ] {
+            let next = advance(
+                &spec(r#type),
+                &at(phase, step),
+                outcome,
+                Duration::from_secs(seconds),
+                NOW,
+            );
+            assert_eq!(summary(&next), expected);
+            assert_eq!(next.conditions.is_true(PROGRESSING), next.is_running());
+            assert_eq!(next.conditions.is_true(FAILED), next.has_ended());
+        }
+    }
+
+    #[test]
+    fn cancellation_rolls_back_only_a_configuration_that_is_not_final() {
+        for (r#type, step, expected) in [
+            (
+                OperationType::Reboot,
+                Step::Draining,
+                Some("Canceled Draining a canceled"),
+            ),
+            (
+                OperationType::Reconfigure,
+                Step::Verifying,
+                Some("RollingBack Planning -"),
+            ),
+            (OperationType::Reconfigure, Step::Finishing, None),
+        ] {
+            let spec = Spec {
+                cancel: true,
+                ..spec(r#type)
+            };
+            let next = redirect(&spec, &at(Phase::Running, step), false, NOW);
+            assert_eq!(next.as_ref().map(summary).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn operation_from_a_backup_is_not_resumed() {
+        let status = at(Phase::Running, Step::Verifying);
+        for (seconds, is_resumed, expected) in [
+            (4500, true, None),
+            (4501, true, Some(Phase::Failed)),
+            (4501, false, None),
+            (-86_400, true, None),
+        ] {
+            let now = NOW + jiff::SignedDuration::from_secs(seconds);
+            let next = redirect(&spec(OperationType::Reboot), &status, is_resumed, now);
+            assert_eq!(next.and_then(|next| next.phase), expected, "{seconds}");
+        }
+    }
+
+    #[test]
+    fn node_can_be_skipped_at_any_step() {
+        let spec = Spec {
+            skip_nodes: vec!["a".into()],
+            ..spec(OperationType::Reboot)
+        };
+        let next = redirect(&spec, &at(Phase::Running, Step::Applying), false, NOW).unwrap();
+        assert_eq!(summary(&next), "Running Preparing b");
+        assert_eq!((next.nodes[0].state, &*next.progress), (NodeState::Skipped, "1/2"));
+    }
+}

@@ -1,0 +1,138 @@
+//! `keelson pki rotate-ca`: has a NodeOperation rotate the CAs and the service account key.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use keelson_api::node_operation::{NodeOperationSpec, OperationType, RotateCa, Stage};
+use keelson_core::fleet::remote::Remote;
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::lease::{HELD_VARIABLE, RolloutLease};
+use keelson_host::cluster::{legacy, nodes};
+use keelson_host::node::node_list::NodeList;
+use keelson_host::node::{CLUSTER_DIR, agent};
+use keelson_host::system::retry::retry_for;
+use keelson_host::system::{block_on, output};
+
+use crate::operation::{self, Operation};
+
+const COMMAND: &str = "pki rotate-ca";
+/// The command that brings a node up to the current stage.
+const RENEW_COMMAND: &str = "keelson pki renew --due";
+/// How long the API server may take to restart.
+const API_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Rotate the cluster's CAs and service account key without downtime, one node at a time.
+#[derive(clap::Args)]
+pub struct RotateArguments {
+    /// Update nodes of release 0.3.0 and earlier over SSH as this user. Otherwise they update automatically within a
+    /// day, or when you run `keelson pki renew --due` on them.
+    #[arg(long, value_name = "USER")]
+    ssh: Option<String>,
+    /// Pause while both the old and the new CA are trusted. Run again without this flag to retire the old CA.
+    #[arg(long)]
+    keep_old: bool,
+    /// Revoke the tokens signed by the previous service account key, and change nothing else.
+    #[arg(long, conflicts_with = "keep_old")]
+    end_tokens: bool,
+}
+
+/// `keelson pki rotate-ca`.
+pub fn rotate(arguments: &RotateArguments) -> Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    ensure!(
+        !NodeList::load(Path::new(CLUSTER_DIR))?.is_empty(),
+        "this host has no node list; run this on a control plane node that created the cluster or joined with a token"
+    );
+    keelson_host::node::install::recover_credentials()?;
+    let api = keelson_host::node::administrator_client()?;
+    let spec = NodeOperationSpec {
+        r#type: if arguments.end_tokens {
+            OperationType::RevokeTokens
+        } else {
+            OperationType::RotateCa
+        },
+        rotate_ca: arguments.keep_old.then_some(RotateCa { keep_old: true }),
+        ..NodeOperationSpec::default()
+    };
+    let running = retry_for(API_TIMEOUT, || block_on(operation::active(&api))?)?;
+    let operation = match running {
+        Some(other) if (other.spec.r#type, &other.spec.rotate_ca) == (spec.r#type, &spec.rotate_ca) => other,
+        Some(other) => return Err(operation::busy(&other)),
+        None => {
+            let _lease = RolloutLease::acquire(&api, COMMAND)?;
+            agent::enable()?;
+            block_on(operation::create(&api, COMMAND, spec))??
+        }
+    };
+    let mut answered = None;
+    let assist = async |operation: &Operation| update_older_node(&api, operation, arguments, &mut answered).await;
+    let operation = block_on(operation::follow(&api, operation, assist))??;
+    operation::check(&operation)?;
+    match operation.status.stage.filter(|_| operation.status.has_ended()) {
+        None => {}
+        Some(Stage::RevokeTokens) => output::line("tokens signed by the old service account key are no longer valid"),
+        Some(Stage::Introduce | Stage::Sign) => {
+            output::line("both CAs are now trusted; run `keelson pki rotate-ca` again to retire the old one");
+            print_copies_reminder();
+        }
+        Some(Stage::Retire) => {
+            output::line("the old CA is no longer trusted: all API servers and kubelets reject its certificates");
+            print_copies_reminder();
+            output::line(
+                "tokens signed by the old service account key are still valid; in an hour, revoke them with `keelson pki rotate-ca --end-tokens`",
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Stands in for the agent of an older node. Without SSH, it ends the operation, because the node's own renewal needs the
+/// rollout Lease. `answered` is the last request that this has carried out.
+async fn update_older_node(
+    api: &ApiClient,
+    operation: &Operation,
+    arguments: &RotateArguments,
+    answered: &mut Option<(String, String)>,
+) -> Result<ControlFlow<()>> {
+    let older_node = async {
+        let (name, action) = operation::current_action(api, operation).await.ok()??;
+        let object = nodes::get(api, &name).await.ok()??;
+        let request = Some((name.clone(), action.id));
+        if request == *answered || !legacy::lacks_node_agent(&object) {
+            return None;
+        }
+        let node = nodes::list(api)
+            .await
+            .ok()?
+            .into_iter()
+            .find(|node| node.name == name)?;
+        Some((node, request))
+    };
+    // After an error, as while an API server restarts, the next call tries again.
+    let Some((node, request)) = older_node.await else {
+        return Ok(ControlFlow::Continue(()));
+    };
+    *answered = request;
+    let Some(user) = &arguments.ssh else {
+        let canceled = operation::cancel(api, operation).await?;
+        operation::wait_until_ended(api, &canceled).await?;
+        output::line(format_args!(
+            "waiting for {}, which has an older release: run `{RENEW_COMMAND}` on it, or wait up to a day for its timer; then run this command again",
+            node.name
+        ));
+        return Ok(ControlFlow::Break(()));
+    };
+    Remote::for_node(&node, user)
+        .and_then(|(remote, _)| remote.show(&format!("{HELD_VARIABLE}=1 {RENEW_COMMAND}"), ""))
+        .context("cannot update a node; fix the problem, then run this command again")?;
+    Ok(ControlFlow::Continue(()))
+}
+
+fn print_copies_reminder() {
+    output::line(format_args!(
+        "replace any copies you have made of {}, and of ca.crt and prometheus.* in the same directory",
+        keelson_host::node::ADMIN_KUBECONFIG
+    ));
+}
