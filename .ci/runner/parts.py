@@ -65,7 +65,7 @@ STORE_SIMULATION = "binary_id(=raft::members)"
 SIMULATIONS = any_of(
     STORE_SIMULATION,
     "binary(=simulation) & test(/^simulation_/)",
-    "test(/^(scheduler|peers|cluster::fencing)::simulation::/)",
+    "test(/^(scheduler|peers|fencing)::simulation::/)",
     "test(/fast_failover::tests::simulation_/)",
 )
 # Huge objects, hundreds of containers and runtimes that hang.
@@ -137,7 +137,7 @@ FULL: dict[str, Part] = {
             "tinyproxy",
         ),
         files=(*HOST_TESTS, f"{TESTS}/systemd/migration/mod.rs", "docs", "README.md", "deploy/README.md"),
-        covers=("deploy", "libs/daemon", "libs/local-volumes", "libs/volume-backup"),
+        covers=("agent", "deploy", "libs/daemon", "libs/local-volumes", "libs/volume-backup"),
     ),
     "differential": Part(
         DIFFERENTIAL,
@@ -214,7 +214,7 @@ FULL: dict[str, Part] = {
         env={"KEELSON_CASES": "200", "SIMULATION_MINUTES": "10"},
         files=("apiserver/raft/tests", f"{TESTS}/simulation"),
         covers=(
-            *("apiserver/raft", "apiserver/store", "controller-manager", "deploy/keelson"),
+            *("agent/src/fencing", "apiserver/raft", "apiserver/store", "controller-manager"),
             *("kube-proxy", "scheduler"),
         ),
     ),

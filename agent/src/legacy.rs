@@ -1,5 +1,7 @@
 //! What only nodes, commands and API servers of release 0.3.0 and earlier need.
 
+pub(crate) mod fencing;
+
 use anyhow::Result;
 use api::Object;
 use api::core::v1::Node;

@@ -3,7 +3,9 @@
 //! [`node`] keeps this host's files and certificates current, and needs neither an API server nor the agent's own
 //! certificate. Everything else starts once [`identity`] has that certificate, and gets a [`Context`].
 
+mod applied_keys;
 mod context;
+pub mod fencing;
 mod flags;
 mod identity;
 mod legacy;
@@ -67,4 +69,5 @@ fn start_features(context: &Context, configuration: watch::Receiver<Option<NodeC
     if context.node.raft_id.is_some() {
         operations::start(context);
     }
+    fencing::start(context);
 }

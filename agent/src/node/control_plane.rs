@@ -7,14 +7,13 @@ use keelson_host::cluster::config_objects;
 use keelson_host::cluster::config_store::{Revision, StoredConfig};
 use keelson_host::node::bundle::NodeDescription;
 use keelson_host::node::node_list::sync_node_list_with;
-use keelson_host::node::{CLUSTER_DIR, NodeList, fencing, services};
+use keelson_host::node::{CLUSTER_DIR, NodeList, services};
 use keelson_host::system::block_on;
 
 use crate::legacy::as_agent_or_administrator;
 
 #[derive(Default)]
 pub(super) struct ControlPlaneDuties {
-    is_fencing: bool,
     /// The last revision whose virtual IP this node has followed.
     virtual_address_revision: String,
 }
@@ -23,10 +22,6 @@ impl ControlPlaneDuties {
     pub(super) fn carry_out(&mut self, node: &NodeDescription, stored: &StoredConfig) -> Result<()> {
         if node.raft_id.is_none() {
             return Ok(());
-        }
-        if stored.current.sealed.fencing.is_set() && !self.is_fencing {
-            fencing::start(node.name.clone());
-            self.is_fencing = true;
         }
         services::reconcile(&stored.current.sealed)?;
         let mut list = NodeList::load(Path::new(CLUSTER_DIR))?;

@@ -92,6 +92,7 @@ mod tests {
             (("add-on", "tenants"), "keelson.dev/nodeoperations//reboot", false),
             (agent, "keelson.dev/nodeoperations//reboot/status", true),
             (agent, "LEASE/leases/kube-system/keelson-rollout", true),
+            (agent, "/configmaps/kube-system/keelson-fencing", true),
             (agent, "/nodes//one", false),
             (worker_agent, "keelson.dev/nodeagents//two/status", true),
             (worker_agent, "/secrets/kube-system/keelson-config", false),

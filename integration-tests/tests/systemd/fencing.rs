@@ -168,7 +168,13 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
         for host in &hosts {
             run(host, "! journalctl -u kube-proxy | grep 'node is unreachable'");
         }
+        let before = credential_fallbacks(&hosts);
         unplugged_node_is_fenced_and_returns(&workstation, &mut hosts);
+        assert_eq!(
+            credential_fallbacks(&hosts),
+            before,
+            "the agent's role lacks a permission"
+        );
         drop(guard);
         assert_eq!(copies.join().expect("no panic"), 1);
     });
@@ -186,6 +192,12 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
         "worker-2: not fenced, because it was shut down",
     );
     assert_eq!(run(&workstation, &format!("cat {}.wanted", bmc(4))).trim(), "on");
+}
+
+/// The fallback for earlier API servers would otherwise hide a mistake in the role.
+fn credential_fallbacks(hosts: &[Machine]) -> String {
+    let lines = "journalctl -o cat -u keelson-config | grep 'fencing uses the administrator' || true";
+    hosts[..3].iter().map(|host| run(host, lines)).collect()
 }
 
 fn power_test_notices_a_bmc_of_another_host(workstation: &Machine, server: &Machine) {

@@ -3,11 +3,12 @@
 mod power_test;
 
 use anyhow::{Result, ensure};
+use keelson_agent::fencing::plan::{Step, WaitReason};
+use keelson_agent::fencing::state::{FencingState, leftovers};
+use keelson_agent::fencing::{devices, host};
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::fencing::plan::{Step, WaitReason};
-use keelson_host::cluster::fencing::{FencingState, leftovers};
 use keelson_host::cluster::nodes;
-use keelson_host::node::{fence_devices, fencing, services};
+use keelson_host::node::services;
 use keelson_host::system::fence_agent::{FenceDevice, Power};
 use keelson_host::system::{block_on, output, report};
 
@@ -32,13 +33,13 @@ pub fn run(command: &FencingCommand) -> Result<()> {
 
 fn check() -> Result<()> {
     let api = load_node_list()?.api()?;
-    let settings = block_on(fencing::settings(&api))??;
+    let settings = block_on(host::settings(&api))??;
     ensure!(
         !settings.nodes.is_empty(),
         "the cluster configuration has no key `fencing`; add it with `keelson config apply`"
     );
     let nodes = block_on(nodes::list(&api))??;
-    let failures = fence_devices::check(&settings, &nodes, |name, result| {
+    let failures = devices::check(&settings, &nodes, |name, result| {
         let text = match result {
             Ok(Power::On) => "power is on".to_owned(),
             Ok(Power::Off) => "power is off".to_owned(),
@@ -73,7 +74,7 @@ pub(crate) async fn report_status(api: &ApiClient) -> usize {
     let mut problems = describe_nodes(api)
         .await
         .unwrap_or_else(|error| vec![format!("unknown: {error:#}")]);
-    let devices = fence_devices::problems().into_iter();
+    let devices = devices::problems().into_iter();
     problems.extend(devices.map(|problem| format!("{problem}; test again with `keelson fencing check`")));
     if !problems.is_empty() {
         output::line("\nfencing");
@@ -90,18 +91,18 @@ async fn describe_nodes(api: &ApiClient) -> Result<Vec<String>> {
     if state.nodes.is_empty() || (state.records.is_empty() && !services::known_keys().fencing.is_set()) {
         return Ok(Vec::new());
     }
-    let settings = fencing::settings(api).await?;
+    let settings = host::settings(api).await?;
     let mut lines = Vec::new();
-    for (name, node) in &state.nodes {
+    for name in state.nodes.keys() {
         let text = match state.next_step(api, name, &settings).await? {
-            Step::PowerOff if fencing::is_reachable(node).await => {
+            Step::PowerOff if host::is_reachable(state.node(name)?).await => {
                 "lost, but not fenced, because its port 10250 responds; if the host is down, look for a firewall that rejects connections to it, or a Service with its address in externalIPs".to_owned()
             }
             Step::PowerOff => "lost, and being powered off".to_owned(),
             Step::PowerOn => "fenced, and being powered on".to_owned(),
             Step::Release => "has rebooted, and its out-of-service taint can be removed".to_owned(),
             Step::Wait(reason @ WaitReason::Leftovers) => {
-                let names = leftovers(api, name, node).await?;
+                let names = leftovers(api, state.node(name)?).await?;
                 let shown = names[..names.len().min(MAX_NAMED_LEFTOVERS)].join(", ");
                 format!("{reason} ({} left, such as {shown})", names.len())
             }

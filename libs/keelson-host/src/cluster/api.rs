@@ -37,7 +37,6 @@ const PINNED_LIMITS: ResponseLimits = ResponseLimits {
     size: 32 << 20,
 };
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const WATCH_DURATION: Duration = Duration::from_secs(600);
 
 pub enum ApiCredentials<'a> {
     /// A bearer token.
@@ -306,35 +305,6 @@ impl ApiClient {
             })
         })
         .await
-    }
-
-    /// Reports the current objects as `ADDED` events, and then each change, until the server ends the watch.
-    pub(crate) async fn watch(&self, path_and_query: &str, mut on_event: impl FnMut(Value)) -> Result<()> {
-        let path = format!(
-            "{path_and_query}&watch=true&timeoutSeconds={}",
-            WATCH_DURATION.as_secs()
-        );
-        let headers = self.credential_headers().await?;
-        let open = async |server| {
-            let response = self
-                .start(server, Request::get(&path).body(Body::default())?, &headers)
-                .await?;
-            ensure!(
-                response.status().is_success(),
-                status_error(response.status().as_u16(), b"cannot watch")
-            );
-            Ok(response.into_body())
-        };
-        let mut body = self.on_any_server(|server| self.with_timeout(open(server))).await?;
-        let mut pending = Vec::new();
-        while let Some(frame) = tokio::time::timeout(WATCH_DURATION + self.limits.time, body.frame()).await? {
-            pending.extend(frame?.into_data().unwrap_or_default());
-            ensure!(pending.len() <= self.limits.size, "{path}: an event is too large");
-            while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
-                on_event(serde_json::from_slice(pending.drain(..=end).as_slice())?);
-            }
-        }
-        Ok(())
     }
 
     /// Proxies a request as this client's user. Its body can be sent only once, so the server is chosen beforehand.

@@ -117,7 +117,7 @@ fn digests_in(role: &Value) -> BTreeSet<String> {
     }
 }
 
-pub(super) fn digest(bytes: &[u8]) -> String {
+pub fn digest(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))
 }
 

@@ -10,7 +10,6 @@ mod custom;
 mod diagnosis_source;
 pub mod drain;
 pub mod exec;
-pub mod fencing;
 pub mod kubeconfig;
 pub mod lease;
 pub mod legacy;

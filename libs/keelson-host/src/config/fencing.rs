@@ -70,7 +70,7 @@ pub struct FenceDeviceSettings {
 }
 
 impl FencingSettings {
-    pub(crate) fn timeout(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         self.timeout_seconds
             .map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
     }

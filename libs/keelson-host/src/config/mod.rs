@@ -10,7 +10,7 @@ pub mod daemons;
 pub mod diff;
 pub mod edit;
 mod extra_args;
-pub(crate) mod fencing;
+pub mod fencing;
 pub mod file;
 mod flag_value;
 mod formats;

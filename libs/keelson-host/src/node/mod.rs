@@ -13,8 +13,6 @@ pub mod containerd;
 pub mod containerd_registries;
 pub(crate) mod credentials;
 pub mod csr;
-pub mod fence_devices;
-pub mod fencing;
 pub mod files;
 pub mod gateway;
 pub mod host_state;
@@ -34,7 +32,6 @@ pub mod services;
 pub mod token_join;
 pub mod units;
 pub mod unused_volumes;
-mod watches;
 
 use anyhow::Result;
 pub use host_state::{STORE_PARTS, this_node};

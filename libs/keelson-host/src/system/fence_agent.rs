@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use super::host;
 
 /// Enough for most BMCs. An agent that sees no change polls 20 times, which can take longer.
-pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_MESSAGE_CHARS: usize = 300;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub enum Power {
 
 impl Power {
     /// One power supply keeps a node running.
-    pub(crate) fn of_node(devices: &[Self]) -> Self {
+    pub fn of_node(devices: &[Self]) -> Self {
         if devices.contains(&Self::On) {
             Self::On
         } else {
@@ -67,7 +67,7 @@ fn call_all<T: Send>(devices: &[FenceDevice], call: impl Fn(&FenceDevice) -> Res
 }
 
 /// Says in an error which of several devices it is about.
-pub(crate) fn name_device<T>(result: Result<T>, index: usize, devices: &[FenceDevice]) -> Result<T> {
+pub fn name_device<T>(result: Result<T>, index: usize, devices: &[FenceDevice]) -> Result<T> {
     if devices.len() == 1 {
         return result;
     }
@@ -103,7 +103,7 @@ impl FenceDevice {
     }
 
     /// Reads the power status, and fails for an option that the agent does not know.
-    pub(crate) fn check(&self) -> Result<Power> {
+    pub fn check(&self) -> Result<Power> {
         let output = self.run("status")?;
         let warnings = String::from_utf8_lossy(&output.stderr);
         let is_ignored = |name: &&String| warnings.contains(&format!("unknown option '{name}="));
@@ -195,7 +195,7 @@ impl FenceDevice {
 /// A device whose power is the text of `file`. It ignores commands while the file says `stuck`, never ends them while
 /// it says `hangs`, and fails without the file.
 #[cfg(test)]
-pub(crate) fn file_device(file: &std::path::Path) -> FenceDevice {
+fn file_device(file: &std::path::Path) -> FenceDevice {
     FenceDevice {
         agent: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fence_file.sh").into(),
         options: [("file".into(), file.display().to_string())].into(),

@@ -1,9 +1,10 @@
 //! `keelson fencing test`. A power status proves neither that the account may switch the power, nor whose power it is.
 
 use anyhow::{Context, Result, bail, ensure};
+use keelson_agent::fencing::{host, state};
 use keelson_host::cluster::drain::is_evictable;
 use keelson_host::cluster::{nodes, workloads};
-use keelson_host::node::{fencing, this_node};
+use keelson_host::node::this_node;
 use keelson_host::system::fence_agent::{self, FenceDevice, Power};
 use keelson_host::system::{block_on, output};
 
@@ -24,18 +25,20 @@ pub struct TestArguments {
 pub(super) fn run(arguments: &TestArguments) -> Result<()> {
     let name = &arguments.node;
     let api = load_node_list()?.api()?;
-    let devices = block_on(fencing::settings(&api))??.devices(name);
+    let devices = block_on(host::settings(&api))??.devices(name);
     ensure!(!devices.is_empty(), "fencing.nodes does not list {name}");
     ensure!(
         this_node().is_some_and(|own| own.name != *name),
         "a node cannot power itself on again; run the command on another control plane node"
     );
     let check_node = async || {
-        let node = api.get(&format!("/api/v1/nodes/{name}")).await?;
+        let node = state::read_node(&api, name).await?;
+        let node = node.with_context(|| format!("the cluster has no node {name}"))?;
+        let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
         let pods = workloads::pods_on(&api, name).await?;
         // The cordon also keeps the fencers away.
         ensure!(
-            node["spec"]["unschedulable"] == true && !pods.iter().any(is_evictable),
+            is_cordoned && !pods.iter().any(is_evictable),
             "{name} is not drained; run `kubectl drain {name} --ignore-daemonsets`"
         );
         let all = nodes::list(&api).await?;
@@ -57,7 +60,7 @@ pub(super) fn run(arguments: &TestArguments) -> Result<()> {
         output::confirm()?;
         node = block_on(check_node())??;
     }
-    let responds = || (0..PROBES).any(|_| block_on(fencing::is_reachable(&node)).unwrap_or(true));
+    let responds = || (0..PROBES).any(|_| block_on(host::is_reachable(&node)).unwrap_or(true));
     power_cycle(&devices, responds).with_context(|| format!("the test of {name} failed"))?;
     output::line(format_args!(
         "{name} was off, and is powered on again; when it has booted, run `kubectl uncordon {name}`"

@@ -174,7 +174,7 @@ pub(crate) fn may_forget(observed: &Observed<'_>, unchanged_for: Duration, agent
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::system::fence_agent::DEFAULT_TIMEOUT;
+    use keelson_host::system::fence_agent::DEFAULT_TIMEOUT;
 
     fn record(phase: Phase, attempts: u32, error: Option<&str>) -> FencingRecord {
         FencingRecord {

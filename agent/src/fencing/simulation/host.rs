@@ -6,14 +6,16 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use api::Object;
+use api::core::v1::Node;
+use keelson_host::config::fencing::{FencedNodeSettings, FencingSettings};
+use keelson_host::system::fence_agent::{self, FenceDevice, Power};
 use rand::Rng as _;
 use serde_json::{Value, json};
 
 use super::world::{BmcBehavior, HOSTS, SECOND, World};
-use crate::cluster::fencing::fencer::{Fencer, FencingHost, pause_after};
-use crate::cluster::fencing::{FencingApi, LOST, NODES, OUT_OF_SERVICE, SHUTDOWN_ANNOTATION, items};
-use crate::config::fencing::{FencedNodeSettings, FencingSettings};
-use crate::system::fence_agent::{self, FenceDevice, Power};
+use crate::fencing::fencer::{Fencer, FencingHost, pause_after};
+use crate::fencing::state::{FencingApi, LOST, NODES, OUT_OF_SERVICE, SHUTDOWN_ANNOTATION};
 
 /// A fencer cannot know what has happened since its last few calls.
 const BLIND_TIME: u64 = 2 * SECOND;
@@ -114,8 +116,8 @@ impl FencingHost for SimulatedHost {
         })
     }
 
-    async fn reaches(&self, node: &Value) -> bool {
-        let target = node["metadata"]["name"].as_str().unwrap().parse().unwrap();
+    async fn reaches(&self, node: &Node) -> bool {
+        let target = node.name().parse().unwrap();
         self.sleep_up_to(2 * SECOND).await;
         self.world.borrow().connects(self.index, target)
     }
@@ -150,6 +152,8 @@ impl FencingHost for SimulatedHost {
     async fn report(&self, _: &str, _: &str, _: &str) {
         self.sleep_up_to(1).await;
     }
+
+    fn count_attempt(&self, _: Power, _: bool) {}
 }
 
 impl FencingApi for SimulatedHost {
@@ -213,8 +217,8 @@ fn render_node(world: &World, host: usize) -> Value {
     json!({
         "metadata": {
             "name": host.to_string(),
-            "resourceVersion": world.hosts[host].node_version,
-            "annotations": {SHUTDOWN_ANNOTATION: node.shutdown.map(|boot| boot.to_string())},
+            "resourceVersion": world.hosts[host].node_version.to_string(),
+            "annotations": node.shutdown.map(|boot| json!({SHUTDOWN_ANNOTATION: boot.to_string()})),
         },
         "spec": {"unschedulable": node.is_cordoned, "taints": Vec::from_iter(lost.iter().chain(&node.out_of_service))},
         "status": {
@@ -224,8 +228,12 @@ fn render_node(world: &World, host: usize) -> Value {
     })
 }
 
+fn version_of(object: &Value) -> Option<u64> {
+    Some(object["metadata"]["resourceVersion"].as_str()?.parse().unwrap())
+}
+
 fn check_version(patch: &Value, current: u64) -> Result<()> {
-    let expected = patch["metadata"]["resourceVersion"].as_u64();
+    let expected = version_of(patch);
     ensure!(expected.is_none_or(|version| version == current), "conflict");
     Ok(())
 }
@@ -233,7 +241,8 @@ fn check_version(patch: &Value, current: u64) -> Result<()> {
 fn patch_node(world: &mut World, index: usize, patch: &Value) -> Result<Value> {
     let host = &world.hosts[index];
     check_version(patch, host.node_version)?;
-    let taint = items(&patch["spec"]["taints"]).find(|taint| taint["key"] == OUT_OF_SERVICE);
+    let taints = patch["spec"]["taints"].as_array().unwrap();
+    let taint = taints.iter().find(|taint| taint["key"] == OUT_OF_SERVICE);
     if taint.is_some() {
         assert!(
             host.is_off || host.boot != host.node.boot,
@@ -250,12 +259,12 @@ fn patch_node(world: &mut World, index: usize, patch: &Value) -> Result<Value> {
 }
 
 fn patch_config_map(world: &mut World, patch: &Value) -> Result<Value> {
-    let version = world.config_map["metadata"]["resourceVersion"].as_u64().unwrap_or(0);
+    let version = version_of(&world.config_map).unwrap_or(0);
     check_version(patch, version)?;
     world.log(format_args!("records: {}", patch["data"]));
     let mut data = world.config_map["data"].as_object().cloned().unwrap_or_default();
     data.extend(patch["data"].as_object().cloned().unwrap_or_default());
     data.retain(|_, record| !record.is_null());
-    world.config_map = json!({"metadata": {"resourceVersion": version + 1}, "data": data});
+    world.config_map = json!({"metadata": {"resourceVersion": (version + 1).to_string()}, "data": data});
     Ok(world.config_map.clone())
 }

@@ -2,28 +2,21 @@
 //! noticed only when a node fails.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use keelson_host::cluster::nodes::ClusterNode;
+use keelson_host::config::fencing::FencingSettings;
+use keelson_host::node::files;
+use keelson_host::system::block_on;
+use keelson_host::system::fence_agent::{FenceDevice, Power, name_device};
 use serde::{Deserialize, Serialize};
 
-use super::fencing::kubelet_port_responds;
-use super::{CLUSTER_DIR, NodeList, files, services};
-use crate::cluster::config_sealed::SealedValue;
-use crate::cluster::nodes::{self, ClusterNode};
-use crate::config::fencing::FencingSettings;
-use crate::system::block_on;
-use crate::system::fence_agent::{FenceDevice, Power, name_device};
+use super::host::kubelet_port_responds;
 
 /// The failures of the agent's last test, one per line, for `keelson status`.
 const PROBLEM_FILE: &str = "/run/keelson-config/fencing";
 const WRONG_DEVICES_FILE: &str = "/var/lib/keelson/fencing/wrong-devices.json";
 const WRONG_DEVICE: &str = "its device reported that the power is off while the node was Ready, so it belongs to another host, or feeds only one of its power supplies";
-const CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-const RECHECK_INTERVAL: Duration = Duration::from_secs(900);
-/// How often to look for new settings, which are tested at once.
-const SETTINGS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The devices that belong to another host, by node name and one per line. On disk, because the finding cannot be
 /// repeated once the node has failed.
@@ -137,34 +130,10 @@ pub fn problems() -> Vec<String> {
     text.lines().map(String::from).chain(unreadable).collect()
 }
 
-pub(super) fn check_regularly() {
-    let check_all = |sealed: &SealedValue| -> Result<usize> {
-        let api = NodeList::load(Path::new(CLUSTER_DIR))?.api()?;
-        let settings: Option<FencingSettings> = block_on(sealed.load(&api))??;
-        check(&settings.unwrap_or_default(), &block_on(nodes::list(&api))??, |_, _| ())
-    };
-    let mut checked = None;
-    let mut next = Instant::now();
-    loop {
-        let fencing = services::known_keys().fencing;
-        if checked.as_ref() != Some(&fencing) || Instant::now() >= next {
-            // `keelson status` reports an unreachable API server by itself.
-            if let Ok(failures) = check_all(&fencing) {
-                next = Instant::now()
-                    + if failures == 0 {
-                        CHECK_INTERVAL
-                    } else {
-                        RECHECK_INTERVAL
-                    };
-                checked = Some(fencing);
-            }
-        }
-        std::thread::sleep(SETTINGS_INTERVAL);
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -202,9 +171,15 @@ mod tests {
         let devices = [("1", "on"), ("2", "off"), ("3", "off")].map(|(plug, power)| {
             let file = directory.path().join(plug);
             std::fs::write(&file, power).unwrap();
-            let mut device = crate::system::fence_agent::file_device(&file);
-            device.options.insert("plug".into(), plug.into());
-            device
+            FenceDevice {
+                agent: concat!(env!("CARGO_MANIFEST_DIR"), "/../libs/keelson-host/tests/fence_file.sh").into(),
+                options: [
+                    ("file".into(), file.display().to_string()),
+                    ("plug".into(), plug.into()),
+                ]
+                .into(),
+                timeout: Duration::from_secs(600),
+            }
         });
         let mut wrong = WrongDevices::default();
         let error = check_node("a", &devices, || true, &WrongDevices::default(), &mut wrong).unwrap_err();

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use api::core::v1::Node;
+use keelson_host::config::fencing::FencingSettings;
+use keelson_host::system::fence_agent::{FenceDevice, Power};
 
 use super::plan::{self, FencingRecord, Observed, Phase, Step, WaitReason};
-use super::{FencingApi, FencingState, node_state, read_node, set_fenced};
-use crate::config::fencing::FencingSettings;
-use crate::system::fence_agent::{FenceDevice, Power};
+use super::state::{FencingApi, FencingState, node_state, read_node, set_fenced};
 
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
-/// The watches report what matters sooner.
+/// The informers report what matters sooner.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The control plane node on which a [`Fencer`] runs.
@@ -21,12 +21,13 @@ pub trait FencingHost {
     fn now(&self) -> Instant;
     async fn settings(&self) -> Result<FencingSettings>;
     /// Whether the kernel of this Node responds on the network.
-    async fn reaches(&self, node: &Value) -> bool;
+    async fn reaches(&self, node: &Node) -> bool;
     async fn switch(&self, name: &str, devices: &[FenceDevice], power: Power) -> Result<()>;
     /// Off only if all devices are.
     async fn status(&self, devices: &[FenceDevice]) -> Result<Power>;
     /// Logs a step, and records it as an event of the Node if that is possible.
     async fn report(&self, name: &str, reason: &str, text: &str);
+    fn count_attempt(&self, power: Power, is_success: bool);
 }
 
 pub enum Pass {
@@ -46,6 +47,7 @@ pub struct Fencer {
     own: String,
     /// Each record, and since when it is unchanged by this host's monotonic clock.
     seen: BTreeMap<String, (FencingRecord, Instant)>,
+    fenced_nodes: usize,
 }
 
 impl Fencer {
@@ -54,7 +56,13 @@ impl Fencer {
         Self {
             own,
             seen: BTreeMap::new(),
+            fenced_nodes: 0,
         }
+    }
+
+    /// As of the last state that it could read.
+    pub fn fenced_nodes(&self) -> usize {
+        self.fenced_nodes
     }
 
     /// Takes at most one step, because the state is old afterwards.
@@ -76,10 +84,10 @@ impl Fencer {
             let may_attempt = plan::may_attempt(record, unchanged_for, &self.own, settings.timeout());
             let phase = match state.next_step(api, &name, &settings).await? {
                 // A node that has returned keeps its taint until a controller manager notices.
-                Step::PowerOff if may_attempt && !host.reaches(&state.nodes[&name]).await => Phase::PoweringOff,
+                Step::PowerOff if may_attempt && !host.reaches(state.node(&name)?).await => Phase::PoweringOff,
                 Step::PowerOn if may_attempt => Phase::PoweringOn,
                 Step::Release => {
-                    set_fenced(api, &name, &state.nodes[&name], false).await?;
+                    set_fenced(api, state.node(&name)?, false).await?;
                     host.report(&name, "NodeUnfenced", "has rebooted and is back in service")
                         .await;
                     return Ok(Pass::Busy);
@@ -107,6 +115,7 @@ impl Fencer {
         // An error restarts the timers, because neither records nor Nodes can change while the API is down.
         let mut before = std::mem::take(&mut self.seen);
         let state = FencingState::read(host.api()).await?;
+        self.fenced_nodes = state.fenced_nodes();
         for (name, record) in &state.records {
             let unchanged = before.remove(name).filter(|(seen, _)| seen == record);
             let entry = unchanged.unwrap_or_else(|| (record.clone(), host.now()));
@@ -133,19 +142,25 @@ impl Fencer {
             error: None,
         };
         state.write(host.api(), name, Some(started.clone())).await?;
-        let outcome = if phase == Phase::PoweringOff {
-            power_off(host, name, &devices, state.observe(name, settings)).await
+        let power = if phase == Phase::PoweringOff {
+            Power::Off
         } else {
-            host.switch(name, &devices, Power::On).await
+            Power::On
+        };
+        let outcome = match power {
+            Power::Off => power_off(host, name, &devices, state.observe(name, settings)).await,
+            Power::On => host.switch(name, &devices, power).await,
         };
         let mut finished = started.clone();
         match outcome {
             Ok(()) if phase == Phase::PoweringOff => return Ok(()),
             Ok(()) => {
                 finished.phase = Phase::PoweredOn;
+                host.count_attempt(power, true);
                 host.report(name, "NodePoweredOn", "was powered on after fencing").await;
             }
             Err(error) => {
+                host.count_attempt(power, false);
                 if started.attempts == 1 {
                     let message = format!("could not be powered off or on: {error:#}; run `keelson fencing check`");
                     host.report(name, "FencingFailed", &message).await;
@@ -165,7 +180,7 @@ impl Fencer {
 async fn power_off(host: &impl FencingHost, name: &str, devices: &[FenceDevice], observed: Observed<'_>) -> Result<()> {
     let api = host.api();
     let latest = Observed {
-        node: Some(node_state(&read_node(api, name).await?)),
+        node: read_node(api, name).await?.as_ref().map(node_state),
         ..observed
     };
     if plan::decide(&latest) != Step::PowerOff {
@@ -173,11 +188,10 @@ async fn power_off(host: &impl FencingHost, name: &str, devices: &[FenceDevice],
     }
     host.switch(name, devices, Power::Off).await?;
     // Read before the confirmation: if this process stalls afterwards and the node returns, the write conflicts.
-    let node = read_node(api, name).await?;
+    let node = read_node(api, name).await?.context("the Node was deleted")?;
     ensure!(host.status(devices).await? == Power::Off, "the power is still on");
-    set_fenced(api, name, &node, true)
-        .await
-        .context("cannot taint the node")?;
+    set_fenced(api, &node, true).await.context("cannot taint the node")?;
+    host.count_attempt(Power::Off, true);
     host.report(
         name,
         "NodeFenced",
