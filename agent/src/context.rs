@@ -71,7 +71,12 @@ impl Context {
 /// Runs work that blocks, such as calls of `systemctl`, under the watchdog. A panic is passed on.
 pub(crate) async fn blocking<T: Send + 'static>(name: &'static str, work: impl FnOnce() -> T + Send + 'static) -> T {
     let _watch = daemon::watchdog::watch(name);
-    match tokio::task::spawn_blocking(work).await {
+    join(tokio::task::spawn_blocking(work)).await
+}
+
+/// Waits for a task. A panic is passed on.
+pub(crate) async fn join<T>(task: tokio::task::JoinHandle<T>) -> T {
+    match task.await {
         Ok(outcome) => outcome,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The runtime is shutting down.

@@ -9,6 +9,7 @@ pub mod fencing;
 mod flags;
 mod identity;
 mod legacy;
+pub mod manifests;
 mod node;
 mod node_agent;
 mod operations;
@@ -70,4 +71,5 @@ fn start_features(context: &Context, configuration: watch::Receiver<Option<NodeC
         operations::start(context);
     }
     fencing::start(context);
+    manifests::start(context);
 }

@@ -22,12 +22,7 @@ pub(super) async fn supervised<T: Send + 'static>(
     let (sender, allowed) = watch::channel(Duration::ZERO);
     let work = tokio::task::spawn_blocking(move || work(&Progress(sender)));
     mark_while_overdue(allowed, || daemon::watchdog::watch(name)).await;
-    match work.await {
-        Ok(outcome) => outcome,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime is shutting down.
-        Err(_) => std::future::pending().await,
-    }
+    crate::context::join(work).await
 }
 
 /// Holds a mark whenever the allowed time has passed, until the sender is dropped.

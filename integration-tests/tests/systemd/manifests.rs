@@ -35,6 +35,7 @@ spec:
 {apiVersion: v1, kind: Namespace, metadata: {name: scratch, annotations: {keelson.dev/prune: "true"}}}
 "#;
 const SETTINGS: &str = "\u{feff}apiVersion: v1\r\nkind: ConfigMap\r\nmetadata:\r\n  name: settings\r\n";
+const JOURNAL: &str = "journalctl -o cat -u keelson-config -u keelson-manifests";
 
 #[test]
 fn manifests_are_applied_reported_and_pruned() {
@@ -68,7 +69,7 @@ fn manifests_are_applied_reported_and_pruned() {
     });
     reported("broken.yaml: ");
     reported("twice.yaml: ConfigMap default/settings: already defined in settings.yml");
-    let journal = sh("journalctl -o cat -u keelson-manifests");
+    let journal = sh(JOURNAL);
     assert!(!journal.contains("shop/all.yaml"), "{journal}");
     assert_eq!(data(), r#"{"a":"b","c":"d"}"#);
 
@@ -88,16 +89,44 @@ fn manifests_are_applied_reported_and_pruned() {
     reported("open.yaml: a user other than root can change it");
     sh("rm addons/open.yaml");
 
+    eprintln!("--- a link can lead into a home directory");
+    write("moved.yaml", &format!("{SETTINGS}data: {{a: home}}"));
+    eventually("the change", || data().contains("home"));
+    sh(
+        "sed s/home/linked/ addons/moved.yaml >/root/linked; mv addons/moved.yaml .; ln -s /root/linked addons/moved.yaml",
+    );
+    eventually("the linked file", || data().contains("linked"));
+    sh("mv moved.yaml addons");
+
     eprintln!("--- a missing folder prunes nothing");
     sh("mv addons away");
     reported("cannot read /etc/kubernetes/addons");
     sh("mv away addons");
     assert_eq!(uid("configmap/settings"), original);
 
-    eprintln!("--- the service follows an upgrade");
-    let old = service("MainPID");
-    sh("cd /usr/local/bin; cp keelson new; mv new keelson");
-    eventually("a new process", || !["0", &old].contains(&service("MainPID").as_str()));
+    eprintln!("--- the service has a process only while the agent is gone, as after a rollback");
+    let wait_for_agent = || eventually("the agent to take over", || service("SubState") == "exited");
+    wait_for_agent();
+    sh("systemctl stop keelson-config");
+    eventually("the service's process", || service("MainPID") != "0");
+    assert!(service("ExecStart").contains("manifests watch"));
+    write("moved.yaml", &format!("{SETTINGS}data: {{a: service}}"));
+    eventually("the service's change", || data() == r#"{"a":"service"}"#);
+    sh("systemctl start keelson-config");
+    wait_for_agent();
+
+    eprintln!("--- the agent takes over again after an upgrade and after a crash");
+    for (cause, script) in [
+        ("upgrade", "cd /usr/local/bin; cp keelson new; mv new keelson"),
+        ("crash", "systemctl kill --kill-who=main --signal=KILL keelson-config"),
+    ] {
+        let old = service("InvocationID");
+        sh(script);
+        eventually("a restart of the service", || service("InvocationID") != old);
+        wait_for_agent();
+        write("moved.yaml", &format!("{SETTINGS}data: {{a: {cause}}}"));
+        eventually("the agent's change", || data().contains(cause));
+    }
 
     eprintln!("--- pruning spares data, and objects of other nodes and users");
     sh("systemctl stop keelson-manifests.path keelson-manifests.service; rm -r addons/*");
@@ -113,7 +142,7 @@ fn manifests_are_applied_reported_and_pruned() {
     }
     keelson(&one, "manifests enable").expect("enabled");
     reported("pruning needs a confirmation");
-    let journal = sh("journalctl -o cat -u keelson-manifests");
+    let journal = sh(JOURNAL);
     assert!(journal.contains("shop/adopted kept: its annotation"), "{journal}");
     keelson(&one, "manifests prune --yes").expect("pruned");
     for gone in [

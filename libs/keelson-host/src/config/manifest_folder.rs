@@ -106,8 +106,11 @@ pub fn left_empty_directory(file: &Path) -> bool {
     closest.is_some_and(|mut entries| entries.next().is_none())
 }
 
+/// Each file's stamp and path, or `None` if the folder cannot be read.
+pub type Fingerprint = Option<Vec<(FileStamp, PathBuf)>>;
+
 /// Changes whenever a manifest is added, changed or removed.
-pub fn fingerprint(directory: &Path) -> impl PartialEq + use<> {
+pub fn fingerprint(directory: &Path) -> Fingerprint {
     list(directory)
         .ok()
         .map(|files| Vec::from_iter(files.into_iter().map(|path| (stamp(&path), path))))

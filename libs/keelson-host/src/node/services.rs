@@ -9,8 +9,7 @@ use super::files;
 use crate::cluster::api::ApiClient;
 use crate::cluster::config_sealed::SealedKeys;
 use crate::cluster::config_store::{NotApproved, Revision, StoredConfig};
-use crate::system::host;
-use crate::system::timer::{self, SystemdTimer};
+use crate::system::timer::SystemdTimer;
 
 pub const BACKUP_TIMER: SystemdTimer = SystemdTimer {
     name: "keelson-backup",
@@ -20,9 +19,6 @@ pub const BACKUP_TIMER: SystemdTimer = SystemdTimer {
 /// Exists if the configuration, not `keelson backup enable`, turned on the timer.
 pub const BACKUP_TIMER_MARK: &str = "/var/lib/keelson/cluster/backup-timer";
 pub const MANIFESTS_PATH_UNIT: &str = "keelson-manifests.path";
-const MANIFESTS_SERVICE: &str = "keelson-manifests.service";
-/// The path unit keeps the service running while this exists.
-pub const MANIFESTS_STATE_FILE: &str = "/var/lib/keelson/cluster/manifests.json";
 
 /// As of this node's last revision.
 pub fn known_keys() -> SealedKeys {
@@ -41,20 +37,6 @@ pub async fn current_revision(api: &ApiClient, is_needed: bool) -> Result<Revisi
     }
 }
 
-pub fn enable_manifests() -> Result<()> {
-    timer::install_units([
-        (
-            MANIFESTS_SERVICE,
-            include_str!("../../../../deploy/systemd/keelson-manifests.service"),
-        ),
-        (
-            MANIFESTS_PATH_UNIT,
-            include_str!("../../../../deploy/systemd/keelson-manifests.path"),
-        ),
-    ])?;
-    host::run("systemctl", &["enable", "--quiet", "--now", MANIFESTS_PATH_UNIT]).map(drop)
-}
-
 pub fn reconcile(keys: &SealedKeys) -> Result<()> {
     if keys.backup.is_set() && !BACKUP_TIMER.is_enabled() {
         files::write_file(BACKUP_TIMER_MARK, Some(""), true)?;
@@ -64,10 +46,6 @@ pub fn reconcile(keys: &SealedKeys) -> Result<()> {
             BACKUP_TIMER.disable()?;
         }
         files::write_file(BACKUP_TIMER_MARK, None, true)?;
-    }
-    if keys.manifests.is_set() && !Path::new(MANIFESTS_STATE_FILE).exists() {
-        enable_manifests()?;
-        host::run("systemctl", &["start", MANIFESTS_SERVICE])?;
     }
     Ok(())
 }

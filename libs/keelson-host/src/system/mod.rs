@@ -9,7 +9,7 @@ pub mod report;
 pub mod retry;
 pub mod runtime;
 pub(crate) mod selinux;
-pub(crate) mod timer;
+pub mod timer;
 pub mod unit_properties;
 
 use std::pin::Pin;

@@ -4,13 +4,15 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-pub(super) use keelson_host::node::services::MANIFESTS_STATE_FILE as STATE_FILE;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{Manifest, ObjectId};
 
+/// The path unit keeps the service active while this exists.
+pub(super) const STATE_FILE: &str = "/var/lib/keelson/cluster/manifests.json";
+
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct ManifestState {
+pub struct ManifestState {
     pub objects: Vec<AppliedObject>,
     pub problems: Vec<String>,
     /// A line for each object that has left the folder and is not pruned yet.
@@ -22,7 +24,7 @@ pub(super) struct ManifestState {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct AppliedObject {
+pub struct AppliedObject {
     pub id: ObjectId,
     pub file: String,
     /// These two are those of its [`Manifest`], and reveal a truncated file.
@@ -48,7 +50,7 @@ impl From<&Manifest> for AppliedObject {
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Removal {
+pub struct Removal {
     /// For how long the service has seen it missing. Unlike a timestamp, neither a clock step nor downtime adds to it.
     pub seconds: u64,
     /// Why the removal looks like an accident. It stays, so that later changes to the folder do not confirm it.
@@ -56,7 +58,7 @@ pub(super) struct Removal {
 }
 
 impl ManifestState {
-    pub(super) fn load() -> Result<Self> {
+    pub fn load() -> Result<Self> {
         match std::fs::read(STATE_FILE) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
             content => serde_json::from_slice(&content.context(STATE_FILE)?)
@@ -65,7 +67,7 @@ impl ManifestState {
     }
 
     /// What to report if the state cannot be read or written.
-    pub(super) fn failed(error: &anyhow::Error) -> Self {
+    pub fn failed(error: &anyhow::Error) -> Self {
         Self {
             problems: vec![format!("{error:#}")],
             ..Self::default()

@@ -27,7 +27,7 @@ const PROTECTED_KINDS: [&str; 7] = [
 
 /// Has no version, so that a new `apiVersion` in a file names the same object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct ObjectId {
+pub struct ObjectId {
     pub group: String,
     pub kind: String,
     pub namespace: Option<String>,

@@ -23,11 +23,11 @@ const CRD_TIMEOUT: Duration = Duration::from_secs(10);
 const CRD_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Not the folder itself, which a mount can replace.
-const LOCK_FILE: &str = "/var/lib/keelson/cluster/manifests.lock";
+pub(super) const LOCK_FILE: &str = "/var/lib/keelson/cluster/manifests.lock";
 const HELD_MESSAGE: &str = "pruning needs a confirmation; put the files back, or run `keelson manifests prune`";
 
 #[derive(Default)]
-pub(super) struct PassOptions<'a> {
+pub struct PassOptions<'a> {
     /// Change nothing, and print what would happen if this directory were the folder.
     pub preview: Option<&'a Path>,
     /// For a preview, in place of the cluster's key `manifests`.
@@ -39,7 +39,7 @@ pub(super) struct PassOptions<'a> {
 }
 
 #[derive(Default)]
-pub(super) struct PassOutcome {
+pub struct PassOutcome {
     /// The objects that this pass described in [`ManifestState::pending`].
     pub announced: Vec<ObjectId>,
     pub is_held: bool,
@@ -48,11 +48,18 @@ pub(super) struct PassOutcome {
 }
 
 /// Returns the new state, which lists what failed.
-pub(super) fn run(options: &PassOptions<'_>) -> Result<(ManifestState, PassOutcome)> {
-    // `keelson manifests apply` may run beside the service.
-    let _lock = File::create(LOCK_FILE)
+pub fn run(options: &PassOptions<'_>) -> Result<(ManifestState, PassOutcome)> {
+    run_locked(options, &lock()?)
+}
+
+/// Waits for another pass, because `keelson manifests apply` may run beside the agent.
+pub(super) fn lock() -> Result<File> {
+    File::create(LOCK_FILE)
         .and_then(|file| file.lock().map(|()| file))
-        .context(LOCK_FILE)?;
+        .context(LOCK_FILE)
+}
+
+pub(super) fn run_locked(options: &PassOptions<'_>, _lock: &File) -> Result<(ManifestState, PassOutcome)> {
     let mut state = ManifestState::load()?;
     let mut outcome = PassOutcome::default();
     let finished = block_on(async {
