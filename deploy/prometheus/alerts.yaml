@@ -159,6 +159,42 @@ groups:
         annotations:
           summary: 'A certificate of {{ $labels.job }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.'
 
+      # A pass can take 20 minutes with the longest fencing.timeoutSeconds.
+      - alert: KeelsonFencingFails
+        expr: >-
+          sum by (instance) (increase(keelson_fencing_attempts_total{result="failure"}[15m])) > 0
+          or time() - max by (instance) (keelson_task_last_success_timestamp_seconds{task="fence lost nodes"}) > 1800
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Fencing fails on {{ $labels.instance }}.'
+
+      - alert: KeelsonNodeFenced
+        expr: max(keelson_fencing_fenced_nodes) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} fenced node(s) have not returned to service.'
+
+      # A failed test is repeated after 15 minutes.
+      - alert: KeelsonFenceDeviceFails
+        expr: keelson_fencing_device_check_failures > 0
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} node(s) cannot be fenced from {{ $labels.instance }}.'
+
+      - alert: KeelsonManifestsFail
+        expr: keelson_manifests_problems > 0 or time() - keelson_manifests_last_pass_timestamp_seconds > 1800
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Not all manifests are applied on {{ $labels.instance }}.'
+
       - alert: KeelsonVolumeFull
         expr: kubelet_volume_stats_available_bytes / kubelet_volume_stats_capacity_bytes < 0.05
         for: 10m

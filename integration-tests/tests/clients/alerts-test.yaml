@@ -93,3 +93,28 @@ tests:
           - {labels: '{alertname="KeelsonAgentDown", instance="stopped"}', value: 1}
           - {labels: '{alertname="KeelsonConfigurationFails", instance="failing"}', value: 1}
           - {labels: '{alertname="KeelsonRenewalLate", instance="late"}', value: 1}
+  - interval: 1m
+    input_series:
+      - {series: 'keelson_fencing_attempts_total{instance="healthy", result="success"}', values: 0+0x55 1+0x14}
+      - {series: 'keelson_fencing_attempts_total{instance="healthy", result="failure"}', values: 0+0x20 1+0x49}
+      - {series: 'keelson_task_last_success_timestamp_seconds{instance="healthy", task="fence lost nodes"}', values: 0+60x45 2700+0x24}
+      - {series: 'keelson_fencing_device_check_failures{instance="healthy"}', values: 0+0x50 1+0x19}
+      - {series: 'keelson_manifests_problems{instance="healthy"}', values: 0+0x55 1+0x14}
+      - {series: 'keelson_manifests_last_pass_timestamp_seconds{instance="healthy"}', values: 0+60x70}
+      - {series: 'keelson_fencing_attempts_total{instance="failing", result="failure"}', values: 0+0x55 1+0x14}
+      - {series: 'keelson_fencing_device_check_failures{instance="failing"}', values: 1+0x70}
+      - {series: 'keelson_fencing_fenced_nodes{instance="failing"}', values: 1+0x70}
+      - {series: 'keelson_manifests_problems{instance="failing"}', values: 2+0x70}
+      - {series: 'keelson_task_last_success_timestamp_seconds{instance="stuck", task="fence lost nodes"}', values: 60+0x70}
+      - {series: 'keelson_manifests_problems{instance="stuck"}', values: 0+0x70}
+      - {series: 'keelson_manifests_last_pass_timestamp_seconds{instance="stuck"}', values: 60+0x70}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="KeelsonFencingFails", instance="failing"}', value: 1}
+          - {labels: '{alertname="KeelsonFencingFails", instance="stuck"}', value: 1}
+          - {labels: '{alertname="KeelsonFenceDeviceFails", instance="failing"}', value: 1}
+          - {labels: '{alertname="KeelsonNodeFenced"}', value: 1}
+          - {labels: '{alertname="KeelsonManifestsFail", instance="failing"}', value: 1}
+          - {labels: '{alertname="KeelsonManifestsFail", instance="stuck"}', value: 1}
