@@ -93,11 +93,17 @@ impl OwnAgent {
             agent = Arc::new(self.api.get("", &key.name).await?);
         }
         if let Some(action) = self.new_action(&agent) {
-            let id = action.id.clone();
+            let (id, is_reboot) = (action.id.clone(), action.r#type == NodeActionType::Reboot);
+            let boot_id = action.boot_id.clone();
             tracing::info!(operation = action.operation, action = ?action.r#type, "carrying out a request");
             let error = blocking("action", move || perform(&action)).await.err();
             let error = error.map(|error| truncated(&format!("{error:#}"), MAX_ERROR_LENGTH));
-            *self.finished.lock() = Some(ActionResult { id, error });
+            let boot_id = if is_reboot && error.is_none() {
+                boot_id
+            } else {
+                String::new()
+            };
+            *self.finished.lock() = Some(ActionResult { id, boot_id, error });
         }
         let mut status = agent.status.clone();
         status.version = env!("CARGO_PKG_VERSION").into();

@@ -9,7 +9,7 @@ use api::{GroupVersionResource, ObjectKey};
 use client::{Cache, Client, Event, Informer, ListParams, PartialObject, Patch, TypedObject};
 use controller::{Action, Error, Queue};
 use keelson_api::node_agent::NodeAgentSpec;
-use keelson_api::node_operation::{NodeOperationSpec, NodeOperationStatus, Phase, Step};
+use keelson_api::node_operation::{NodeOperationSpec, Phase, Step};
 use keelson_host::cluster::nodes;
 use keelson_host::cluster::reboot_mark::{self, RebootMark};
 use serde_json::json;
@@ -125,18 +125,18 @@ async fn create_agent(client: &Client, node: &PartialObject) -> client::Result<(
 }
 
 /// From the API server, because this agent's cache may not have seen an operation that another has started.
-async fn status_of(client: &Client, operation: &str) -> client::Result<Option<NodeOperationStatus>> {
+async fn read_operation(client: &Client, operation: &str) -> client::Result<Option<Operation>> {
     // A node can write the name in its mark.
     if !diagnosis::is_plain_name(operation) {
         return Ok(None);
     }
     match client.custom::<NodeOperationSpec>().get("", operation).await {
         Err(error) if error.is_not_found() => Ok(None),
-        operation => Ok(Some(operation?.status)),
+        operation => operation.map(Some),
     }
 }
 
-fn is_at(status: &NodeOperationStatus, node: &str) -> bool {
+fn is_at(Operation { status, .. }: &Operation, node: &str) -> bool {
     status.is_running() && status.current.as_ref().is_some_and(|current| current.name == node)
 }
 
@@ -144,8 +144,14 @@ async fn withdraw_action(client: &Client, agent: &TypedObject<NodeAgentSpec>) ->
     let Some(action) = &agent.spec.action else {
         return Ok(());
     };
-    let status = status_of(client, &action.operation).await?;
-    if status.is_some_and(|status| is_at(&status, agent.name()) && status.step == Some(Step::Applying)) {
+    // What a newer release has written is left to its agents.
+    let is_applying = |operation: Operation| {
+        operation.fault.is_some() || (is_at(&operation, agent.name()) && operation.status.step == Some(Step::Applying))
+    };
+    if read_operation(client, &action.operation)
+        .await?
+        .is_some_and(is_applying)
+    {
         return Ok(());
     }
     let patch = json!({"metadata": {"resourceVersion": agent.metadata.resource_version}, "spec": {"action": null}});
@@ -161,9 +167,11 @@ async fn uncordon(client: &Client, name: &str) -> client::Result<Action> {
         return Ok(Action::Done);
     };
     let is_ready = nodes::condition(&node, "Ready") == Some("True");
-    let stays = status_of(client, &operation)
-        .await?
-        .is_some_and(|status| is_at(&status, name) || (!is_ready && status.phase != Some(Phase::Canceled)));
+    let stays = read_operation(client, &operation).await?.is_some_and(|operation| {
+        operation.fault.is_some()
+            || is_at(&operation, name)
+            || (!is_ready && operation.status.phase != Some(Phase::Canceled))
+    });
     if stays {
         return Ok(Action::RequeueAfter(RECHECK_INTERVAL));
     }

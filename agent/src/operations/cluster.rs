@@ -4,6 +4,7 @@ use anyhow::{Context, Result, bail};
 use api::Object;
 use api::core::v1::Node;
 use api::meta::ObjectMeta;
+use client::TypedObject;
 use keelson_api::node_agent::{NodeAction, NodeActionType, NodeAgentSpec};
 use keelson_api::node_operation::{Baseline, CurrentNode, NodeProgress, NodeState};
 use keelson_host::cluster::api::ApiClient;
@@ -29,7 +30,35 @@ pub(super) fn pending(node: &ClusterNode) -> NodeProgress {
     }
 }
 
+fn is_about_to_reboot(agent: &TypedObject<NodeAgentSpec>, boot_id: &str) -> bool {
+    let requested = agent
+        .spec
+        .action
+        .iter()
+        .filter(|action| action.r#type == NodeActionType::Reboot);
+    let accepted = agent.status.last_action.iter().map(|result| &result.boot_id);
+    let mut ending = requested.map(|action| &action.boot_id).chain(accepted);
+    !boot_id.is_empty() && ending.any(|ending| ending == boot_id)
+}
+
 impl LiveCluster<'_> {
+    pub fn is_control_plane(&self, name: &str) -> bool {
+        let mut nodes = self.operation.status.nodes.iter();
+        nodes.any(|node| node.name == name && node.control_plane)
+    }
+
+    /// One of the operation's nodes, without listing all.
+    pub async fn listed(&self, name: &str) -> Result<ClusterNode> {
+        let list = json!({"items": [self.existing_node(name).await?.to_value()]});
+        let node = nodes::parse_nodes(&list, &json!({}))
+            .pop()
+            .context("the node has no address")?;
+        Ok(ClusterNode {
+            control_plane: self.is_control_plane(name),
+            ..node
+        })
+    }
+
     pub async fn existing_node(&self, name: &str) -> Result<Node> {
         let node = nodes::get(self.api, name).await?;
         node.context("the node is no longer in the cluster")
@@ -81,7 +110,16 @@ impl Cluster for LiveCluster<'_> {
     }
 
     async fn server_problems(&self) -> Result<ServerProblems> {
-        Ok(nodes::server_problems(self.api, &nodes::list(self.api).await?).await)
+        let mut problems = nodes::server_problems(self.api, &nodes::list(self.api).await?).await;
+        for (name, problem) in problems.iter_mut().filter(|(_, problem)| problem.is_none()) {
+            // Its operation may have been canceled, or have skipped it, a moment ago.
+            if let Some(agent) = self.api.get_custom::<NodeAgentSpec>("", name).await?
+                && is_about_to_reboot(&agent, nodes::boot_id(&self.existing_node(name).await?))
+            {
+                *problem = Some("its host is about to reboot".into());
+            }
+        }
+        Ok(problems)
     }
 
     async fn cordon(&self, name: &str) -> Result<()> {
@@ -121,6 +159,27 @@ impl Cluster for LiveCluster<'_> {
         match settings {
             Some(_) => restored.map_err(|error| anyhow::anyhow!("{error:#} ({})", workloads::OVERRIDE_ADVICE)),
             None => restored,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reboot_counts_from_its_request_until_the_next_boot() {
+        let action = |kind| json!({"spec": {"action": {"id": "1", "type": kind, "operation": "o", "bootID": "a"}}});
+        let accepted = json!({"status": {"lastAction": {"id": "1", "bootID": "a"}}});
+        for (agent, boot_id, expected) in [
+            (action("Reboot"), "a", true),
+            (action("RenewCertificates"), "a", false),
+            (accepted.clone(), "a", true),
+            (accepted, "b", false),
+            (json!({"status": {"lastAction": {"id": "1"}}}), "", false),
+        ] {
+            let object = client::CustomObject::read(agent.to_string().as_bytes()).unwrap();
+            assert_eq!(is_about_to_reboot(&object, boot_id), expected, "{agent}");
         }
     }
 }

@@ -161,7 +161,7 @@ impl Driver {
     }
 
     fn hold_back(&self, operation: &Operation, obstacle: &str) -> Result<()> {
-        let Operation { spec, status, .. } = operation;
+        let (spec, status) = (&operation.spec, &with_start_time(operation));
         let now = Timestamp::now();
         let status = match plan::ends_unstarted(spec, status) {
             true => plan::redirect(spec, status, false, now),
@@ -182,7 +182,7 @@ impl Driver {
             return self.take_turn(&operation);
         };
         let (is_resumed, elapsed) = (turn.is_new, turn.step_start.elapsed());
-        let Operation { spec, status, .. } = &operation;
+        let (spec, status) = (&operation.spec, &with_start_time(&operation));
         let next = match plan::redirect(spec, status, is_resumed, Timestamp::now()) {
             Some(next) => next,
             None => {
@@ -205,7 +205,7 @@ impl Driver {
 
     fn take_turn(&mut self, operation: &Operation) -> Result<Duration> {
         let holder = lease::holder_for(operation);
-        match RolloutLease::try_acquire(&self.context.rest()?, &holder, &mut self.observer)? {
+        match RolloutLease::try_acquire(&self.context.rest()?, operation, &mut self.observer)? {
             Attempt::Acquired(lease) => {
                 self.turn = Some(Turn {
                     lease,
@@ -263,6 +263,14 @@ impl Driver {
     }
 }
 
+fn with_start_time(operation: &Operation) -> NodeOperationStatus {
+    let created = operation.metadata.creation_timestamp.as_ref().map(|time| time.0.into());
+    NodeOperationStatus {
+        step_start_time: operation.status.step_start_time.or(created),
+        ..operation.status.clone()
+    }
+}
+
 fn position(status: &NodeOperationStatus) -> (Option<Phase>, Option<Step>, Option<&str>) {
     let node = status.current.as_ref().map(|node| node.name.as_str());
     (status.phase, status.step, node)
@@ -276,7 +284,7 @@ fn events(old: &NodeOperationStatus, new: &NodeOperationStatus) -> Vec<(EventTyp
     let left = old.current.as_ref().filter(|_| position(old).2 != position(new).2);
     let left = left.and_then(|left| new.nodes.iter().find(|node| node.name == left.name));
     if let Some(node) = left.filter(|node| node.state != NodeState::Pending) {
-        let message = format!("Node {} ({})", node.name, new.progress);
+        let message = format!("Node {} ({})", node.name, new.finished_nodes);
         events.push((EventType::Normal, format!("Node{:?}", node.state), message));
     }
     if let Some(phase) = new.phase.filter(|_| new.phase != old.phase) {

@@ -21,8 +21,12 @@ const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(120);
 /// An operation that has stood still for this much longer than its step may take is not resumed, because no operator
 /// expects it any more. It may come from a backup. The margin also covers the differences between the hosts' clocks.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+/// A queued operation is marked as tended this often.
+const PENDING_REFRESH: Duration = Duration::from_secs(600);
 /// A probe may take longer to fail than its node is observed, so this many of the latest nodes are checked after each.
 const WATCHED_NODES: usize = 5;
+/// Earlier ones are checked once more at the end, as far as their pods fit in the status.
+const MAX_BASELINE_PODS: usize = 5000;
 const MAX_NOTICES: usize = 100;
 const MAX_MESSAGE_CHARS: usize = 4096;
 
@@ -55,30 +59,54 @@ pub(super) fn ends_unstarted(spec: &Spec, status: &Status) -> bool {
     spec.cancel && !status.is_running() && spec.r#type != OperationType::Reconfigure
 }
 
+/// `status.step_start_time` is the creation time at first.
 pub(super) fn pending(status: &Status, obstacle: &str, now: Timestamp) -> Status {
     let mut status = status.clone();
     status.phase = Some(Phase::Pending);
     status.message = format!("waiting for {obstacle}");
+    // One that was abandoned fails when its turn comes.
+    if (PENDING_REFRESH..ABANDONED_AFTER).contains(&idle(&status, now)) {
+        status.step_start_time = Some(now.into());
+    }
     summarized(status, now)
+}
+
+fn idle(status: &Status, now: Timestamp) -> Duration {
+    let idle = status.step_start_time.map(|start| now.duration_since(start.0));
+    idle.and_then(|idle| Duration::try_from(idle).ok()).unwrap_or_default()
+}
+
+/// Whether the operation is making a configuration final, which is neither canceled nor abandoned.
+fn is_committing(spec: &Spec, status: &Status) -> bool {
+    spec.r#type == OperationType::Reconfigure && status.step == Some(Step::Finishing)
 }
 
 /// The transitions that need no look at the cluster. `is_resumed` is set if this agent did not write the status.
 pub(super) fn redirect(spec: &Spec, status: &Status, is_resumed: bool, now: Timestamp) -> Option<Status> {
     let mut status = status.clone();
-    // The last step makes the change final, so it is neither canceled nor abandoned.
-    let can_stop = status.phase != Some(Phase::RollingBack) && status.step != Some(Step::Finishing);
-    let idle = status.step_start_time.map(|start| now.duration_since(start.0));
-    let idle = idle.and_then(|idle| Duration::try_from(idle).ok()).unwrap_or_default();
+    let can_stop = status.phase != Some(Phase::RollingBack) && !is_committing(spec, &status);
+    let allowed = if status.is_running() {
+        timeout(spec, &status)
+    } else {
+        Duration::ZERO
+    };
     let is_skipped = |node: &CurrentNode| spec.skip_nodes.contains(&node.name);
     if spec.cancel && can_stop {
         stop(spec, &mut status, "canceled", now);
+    } else if is_resumed && can_stop && idle(&status, now) >= allowed + ABANDONED_AFTER {
+        let cause = "the operation has stood still for over an hour, as after a restore or an outage";
+        stop(spec, &mut status, cause, now);
+    } else if !status.is_running() && spec.not_after.is_some_and(|time| time.0 < now) {
+        stop(
+            spec,
+            &mut status,
+            "the operation did not start before spec.notAfter",
+            now,
+        );
     } else if !status.is_running() {
         status.phase = Some(Phase::Running);
         status.start_time = Some(now.into());
         begin(&mut status, Step::Planning, now);
-    } else if is_resumed && can_stop && idle > timeout(spec, &status) + ABANDONED_AFTER {
-        let cause = "the operation has stood still for over an hour, as after a restore or an outage";
-        stop(spec, &mut status, cause, now);
     } else if status.current.as_ref().is_some_and(is_skipped) {
         leave_node(&mut status, NodeState::Skipped, now);
     } else {
@@ -114,9 +142,15 @@ pub(super) fn advance(spec: &Spec, status: &Status, outcome: Outcome, elapsed: D
         Outcome::Prepared(node, baseline) => {
             status.current = Some(node);
             status.baselines.extend(baseline);
-            status
-                .baselines
-                .drain(..status.baselines.len().saturating_sub(WATCHED_NODES));
+            let pods = |baselines: &[Baseline]| {
+                baselines
+                    .iter()
+                    .map(|each| each.ready_pod_uids.len() + 1)
+                    .sum::<usize>()
+            };
+            while status.baselines.len() > WATCHED_NODES && pods(&status.baselines) > MAX_BASELINE_PODS {
+                status.baselines.remove(0);
+            }
             let drains = spec.r#type == OperationType::Reboot;
             begin(&mut status, if drains { Step::Draining } else { Step::Applying }, now);
         }
@@ -159,6 +193,22 @@ fn timeout(spec: &Spec, status: &Status) -> Duration {
         Some(Step::WatchingWorkloads) => OBSERVATION_PERIOD + RECOVERY_TIMEOUT,
         _ => API_TIMEOUT,
     }
+}
+
+/// The baselines to check after the current node.
+pub(super) fn due_baselines(status: &Status) -> &[Baseline] {
+    let is_last = status
+        .nodes
+        .iter()
+        .filter(|node| node.state == NodeState::Pending)
+        .count()
+        <= 1;
+    let skipped = if is_last {
+        0
+    } else {
+        status.baselines.len().saturating_sub(WATCHED_NODES)
+    };
+    &status.baselines[skipped..]
 }
 
 fn watches_workloads(spec: &Spec, status: &Status) -> bool {
@@ -207,7 +257,7 @@ fn stop(spec: &Spec, status: &mut Status, cause: &str, now: Timestamp) {
         let message =
             format!("{first}; the rollback is incomplete ({cause}); finish it with `keelson config rollback`");
         end(status, Phase::Failed, message, now);
-    } else if spec.r#type == OperationType::Reconfigure && status.step != Some(Step::Finishing) {
+    } else if spec.r#type == OperationType::Reconfigure && !is_committing(spec, status) {
         status.phase = Some(Phase::RollingBack);
         status.start_time.get_or_insert(now.into());
         status.rollback_cause = cause.to_owned();
@@ -215,7 +265,7 @@ fn stop(spec: &Spec, status: &mut Status, cause: &str, now: Timestamp) {
         status.baselines.clear();
         begin(status, Step::Planning, now);
     } else {
-        let is_canceled = spec.cancel && status.step != Some(Step::Finishing);
+        let is_canceled = spec.cancel && !is_committing(spec, status);
         let phase = if is_canceled { Phase::Canceled } else { Phase::Failed };
         end(status, phase, cause.to_owned(), now);
     }
@@ -246,7 +296,7 @@ fn end(status: &mut Status, phase: Phase, message: String, now: Timestamp) {
 fn summarized(mut status: Status, now: Timestamp) -> Status {
     if !status.nodes.is_empty() {
         let finished = status.nodes.iter().filter(|node| node.state != NodeState::Pending);
-        status.progress = format!("{}/{}", finished.count(), status.nodes.len());
+        status.finished_nodes = format!("{}/{}", finished.count(), status.nodes.len());
     }
     let Some(phase) = status.phase else { return status };
     let reason = format!("{phase:?}");
@@ -416,7 +466,7 @@ mod tests {
     fn operation_from_a_backup_is_not_resumed() {
         let status = at(Phase::Running, Step::Verifying);
         for (seconds, is_resumed, expected) in [
-            (4500, true, None),
+            (4499, true, None),
             (4501, true, Some(Phase::Failed)),
             (4501, false, None),
             (-86_400, true, None),
@@ -428,6 +478,55 @@ mod tests {
     }
 
     #[test]
+    fn queued_operation_starts_only_if_it_was_tended_and_is_not_late() {
+        let after = |seconds| NOW + jiff::SignedDuration::from_secs(seconds);
+        for (tended, start, not_after, expected) in [
+            (&[][..], 3599, None, Phase::Running),
+            (&[], 3600, None, Phase::Failed),
+            (&[3000, 6000], 9000, None, Phase::Running),
+            (&[3600], 3601, None, Phase::Failed),
+            (&[], 10, Some(10), Phase::Running),
+            (&[], 11, Some(10), Phase::Failed),
+        ] {
+            let created = Status {
+                step_start_time: Some(NOW.into()),
+                ..Status::default()
+            };
+            let status = tended
+                .iter()
+                .fold(created, |status, time| pending(&status, "x", after(*time)));
+            let spec = Spec {
+                not_after: not_after.map(|seconds| after(seconds).into()),
+                ..spec(OperationType::RotateCa)
+            };
+            let next = redirect(&spec, &status, true, after(start)).unwrap();
+            assert_eq!(next.phase, Some(expected), "{tended:?} {start}");
+        }
+    }
+
+    #[test]
+    fn baselines_are_bounded_and_all_checked_at_the_end() {
+        let mut status = at(Phase::Running, Step::Preparing);
+        for _ in 0..100 {
+            let baseline = Baseline {
+                ready_pod_uids: vec![String::new(); 99],
+                ..Baseline::default()
+            };
+            let prepared = Outcome::Prepared(CurrentNode::default(), Some(baseline));
+            status = advance(
+                &spec(OperationType::Reconfigure),
+                &status,
+                prepared,
+                Duration::ZERO,
+                NOW,
+            );
+        }
+        assert_eq!(due_baselines(&status).len(), 5);
+        status.nodes[0].state = NodeState::Done;
+        assert_eq!(due_baselines(&status).len(), 50);
+    }
+
+    #[test]
     fn node_can_be_skipped_at_any_step() {
         let spec = Spec {
             skip_nodes: vec!["a".into()],
@@ -435,6 +534,9 @@ mod tests {
         };
         let next = redirect(&spec, &at(Phase::Running, Step::Applying), false, NOW).unwrap();
         assert_eq!(summary(&next), "Running Preparing b");
-        assert_eq!((next.nodes[0].state, &*next.progress), (NodeState::Skipped, "1/2"));
+        assert_eq!(
+            (next.nodes[0].state, &*next.finished_nodes),
+            (NodeState::Skipped, "1/2")
+        );
     }
 }

@@ -67,7 +67,7 @@ impl Procedure for RebootProcedure<'_> {
     }
 }
 
-/// The workers first, each role in the order of the names. The sets are the nodes that do and do not need a reboot.
+/// The sets are the nodes that do and do not need a reboot.
 fn select(
     settings: &Reboot,
     skipped: &[String],
@@ -75,11 +75,12 @@ fn select(
     [required, not_required]: [&BTreeSet<&str>; 2],
 ) -> Result<Vec<NodeProgress>> {
     let mut nodes = Vec::from_iter(all.iter().filter(|_| settings.all_nodes));
-    for name in &settings.nodes {
+    nodes.sort_by_key(|node| node.control_plane);
+    let mut seen = BTreeSet::new();
+    for name in settings.nodes.iter().filter(|name| seen.insert(*name)) {
         let node = all.iter().find(|node| node.name == *name);
         nodes.push(node.ok_or_else(|| Fatal(format!("node {name} not found; see `kubectl get nodes`")))?);
     }
-    nodes.sort_by_key(|node| node.control_plane);
     let has_spare_server = all.iter().filter(|node| node.control_plane).count() >= 3;
     let mut selected = Vec::new();
     for node in nodes {
@@ -122,7 +123,11 @@ mod tests {
         });
         let reports = [&BTreeSet::from(["b"]), &BTreeSet::from(["a", "cp"])];
         for (settings, skipped, expected) in [
-            (json!({"nodes": ["cp", "b", "a"], "allowDowntime": true}), "", "b a cp"),
+            (
+                json!({"nodes": ["cp", "b", "a", "b"], "allowDowntime": true}),
+                "",
+                "cp b a",
+            ),
             (json!({"nodes": ["down"]}), "", "down"),
             (json!({"nodes": ["cp"]}), "", "fatal: with fewer than three"),
             (json!({"nodes": ["x"]}), "", "fatal: node x not found"),

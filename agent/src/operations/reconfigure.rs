@@ -7,7 +7,7 @@ use keelson_host::cluster::config_store::{NotApproved, Revision, StoredConfig};
 use keelson_host::cluster::nodes::{self, ClusterNode};
 use keelson_host::cluster::rollout::{affects, describe, restarts_daemons};
 use keelson_host::cluster::workloads::{self, ReadyReplicas};
-use keelson_host::cluster::{config_history, config_objects, config_sealed, legacy, volume_backups};
+use keelson_host::cluster::{backup_record, config_history, config_objects, config_sealed, legacy, volume_backups};
 use keelson_host::config::ClusterConfig;
 use keelson_host::config::nodes::NodeSettings;
 
@@ -44,11 +44,6 @@ impl ReconfigureProcedure<'_> {
         ))
     }
 
-    fn is_control_plane(&self, name: &str) -> bool {
-        let mut nodes = self.cluster.operation.status.nodes.iter();
-        nodes.any(|node| node.name == name && node.control_plane)
-    }
-
     async fn relabel(&self, name: &str, control_plane: bool, configs: [&ClusterConfig; 2]) -> Result<()> {
         let [old, new] = configs.map(|config| NodeSettings::new(config, name, control_plane));
         config_objects::update_node(self.cluster.api, name, &old, &new).await
@@ -66,6 +61,12 @@ impl ReconfigureProcedure<'_> {
         config_objects::update(api, &previous.config, &next.config).await?;
         let with_sealed_keys = next.sealed.load_into(api, next.config.clone()).await?;
         volume_backups::publish(api, &with_sealed_keys, volume_backups::KEY_FILE.as_ref()).await?;
+        if next.sealed.backup != previous.sealed.backup {
+            match keelson_host::node::this_node().filter(|_| next.sealed.backup.is_set()) {
+                Some(node) => backup_record::restart(api, node.name).await?,
+                None => backup_record::delete(api).await?,
+            }
+        }
         let author = match operation.annotation(OPERATOR_ANNOTATION) {
             Some(operator) => operator.to_owned(),
             None => format!("the NodeOperation {}", operation.name()),
@@ -80,6 +81,7 @@ impl ReconfigureProcedure<'_> {
     async fn end(&self, mut stored: StoredConfig) -> Result<()> {
         stored.next = None;
         stored.released.clear();
+        stored.baseline = None;
         stored.write(self.cluster.api).await?;
         // The next rollout deletes what this one leaves.
         let _ = config_sealed::collect_garbage(self.cluster.api, &stored).await;
@@ -120,8 +122,7 @@ impl Procedure for ReconfigureProcedure<'_> {
         let api = self.cluster.api;
         let (stored, next) = self.read_in_progress().await?;
         let configs = [&stored.current.config, &next.config];
-        let listed = nodes::list(api).await?.into_iter().find(|each| each.name == node.name);
-        let listed = listed.context("the node has no address")?;
+        let listed = self.cluster.listed(&node.name).await?;
         if !restarts_daemons(configs, &describe(&listed)) {
             return Ok(None);
         }
@@ -132,7 +133,10 @@ impl Procedure for ReconfigureProcedure<'_> {
         {
             node.ready_replicas = ReadyReplicas::count(api, &node.name).await?.0;
         }
-        workloads::take_baseline(api, &node.name).await.map(Some)
+        match stored.baseline.map(Baseline::from) {
+            Some(saved) if saved.node == node.name && stored.released.contains(&node.name) => Ok(Some(saved)),
+            _ => workloads::take_baseline(api, &node.name).await.map(Some),
+        }
     }
 
     async fn check(&self, node: &CurrentNode, _: &ObservedNode) -> Result<()> {
@@ -165,13 +169,14 @@ impl Procedure for ReconfigureProcedure<'_> {
         if self.is_rollback() {
             self.relabel(
                 name,
-                self.is_control_plane(name),
+                self.cluster.is_control_plane(name),
                 [&next.config, &stored.current.config],
             )
             .await?;
             stored.released.retain(|released| released != name);
         } else {
             stored.released.push(name.clone());
+            stored.baseline = self.cluster.operation.status.baselines.last().cloned().map(Into::into);
         }
         stored.write(self.cluster.api).await
     }
@@ -182,7 +187,7 @@ impl Procedure for ReconfigureProcedure<'_> {
         }
         let (stored, next) = self.read_in_progress().await?;
         let configs = [&stored.current.config, &next.config];
-        self.relabel(&node.name, self.is_control_plane(&node.name), configs)
+        self.relabel(&node.name, self.cluster.is_control_plane(&node.name), configs)
             .await
     }
 

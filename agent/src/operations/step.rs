@@ -9,7 +9,7 @@ use keelson_host::cluster::nodes::{self, ServerProblems};
 use keelson_host::cluster::workloads::OBSERVATION_PERIOD;
 
 use super::Operation;
-use super::plan::{Outcome, Pass};
+use super::plan::{self, Outcome, Pass};
 
 /// An error that a retry cannot fix.
 #[derive(Debug, thiserror::Error)]
@@ -172,7 +172,7 @@ async fn try_perform(
                 is_reboot || elapsed >= OBSERVATION_PERIOD,
                 "its workloads are being observed"
             );
-            cluster.check_workloads(node, &status.baselines).await?;
+            cluster.check_workloads(node, plan::due_baselines(status)).await?;
         }
     }
     Ok(Outcome::Done)

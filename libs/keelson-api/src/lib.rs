@@ -1,7 +1,8 @@
 //! The API group `keelson.dev`. Its CustomResourceDefinitions, their validation and the reference page derive from these
 //! types and their comments.
 //!
-//! A released field keeps its name and meaning. New fields are optional, because older daemons read the same objects.
+//! A released field keeps its name and meaning. New fields are optional, because older daemons read the same objects. A
+//! request with a field that a daemon does not know is left to a newer one, so the specs of requests deny unknown fields.
 
 mod conditions;
 mod definition;

@@ -58,7 +58,7 @@ pub struct NodeAgentSpec {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NodeAction {
     /// Identifies the request. The agent does not repeat one that it has finished.
     #[schemars(length(min = 1, max = 253))]
@@ -131,6 +131,10 @@ pub struct ActionResult {
     /// The `id` of the request.
     #[schemars(length(max = 253))]
     pub id: String,
+    /// For a `Reboot` that the host has accepted: the boot that is about to end.
+    #[serde(rename = "bootID", default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 253))]
+    pub boot_id: String,
     /// Why it failed.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = MAX_ERROR_LENGTH))]

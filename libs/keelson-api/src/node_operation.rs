@@ -26,7 +26,7 @@ pub(crate) fn definition() -> Value {
         columns: &[
             ("Type", "string", ".spec.type"),
             ("Phase", "string", ".status.phase"),
-            ("Progress", "string", ".status.progress"),
+            ("Finished", "string", ".status.finishedNodes"),
             ("Node", "string", ".status.current.name"),
             ("Step", "string", ".status.step"),
         ],
@@ -46,9 +46,9 @@ impl CustomKind for NodeOperationSpec {
     const RESOURCE: &'static str = "nodeoperations";
 }
 
-/// What to do. Only `cancel`, `skipNodes` and `ttlSecondsAfterFinished` can be changed.
+/// What to do. Only `cancel`, `notAfter`, `skipNodes` and `ttlSecondsAfterFinished` can be changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "has(self.reboot) == (self.type == 'Reboot')", "message": "reboot must be set exactly if type is Reboot"},
     {
@@ -84,6 +84,10 @@ pub struct NodeOperationSpec {
     /// at its stage until another operation resumes it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cancel: bool,
+    /// The operation fails if it has not started by then. Set it in an object that Git or a backup tool may create
+    /// again.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub not_after: Option<Time>,
     /// Deletes the object this long after it has ended. Leave it unset for an object that is applied from Git, which
     /// would be created and carried out again.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -93,7 +97,7 @@ pub struct NodeOperationSpec {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum OperationType {
-    /// Drain and reboot nodes, workers first.
+    /// Drain and reboot nodes.
     #[default]
     Reboot,
     /// Roll out a revision of the cluster configuration, and roll it back if a node or its workloads fail with it.
@@ -106,17 +110,17 @@ pub enum OperationType {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "has(self.nodes) != (has(self.allNodes) && self.allNodes)", "message": "set either nodes or allNodes"},
     {"rule": "self == oldSelf", "message": "reboot is immutable"},
 ]))]
 pub struct Reboot {
-    /// The names of the nodes.
+    /// The names of the nodes, in order.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(length(min = 1, max = MAX_NODES), inner(length(max = 253)), extend("x-kubernetes-list-type" = "set"))]
+    #[schemars(length(min = 1, max = MAX_NODES), inner(length(max = 253)), extend("x-kubernetes-list-type" = "atomic"))]
     pub nodes: Vec<String>,
-    /// Reboot every node that exists when the operation starts.
+    /// Reboot every node that exists when the operation starts, workers first.
     #[serde(default, skip_serializing_if = "is_default")]
     pub all_nodes: bool,
     /// Reboot only the nodes whose NodeAgent has `status.rebootRequired` when the operation starts.
@@ -136,7 +140,7 @@ fn default_timeout() -> i32 {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [{"rule": "self == oldSelf", "message": "reconfigure is immutable"}]))]
 pub struct Reconfigure {
     /// The revision that `keelson config apply` has stored as the next one.
@@ -152,7 +156,7 @@ pub struct Reconfigure {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [{"rule": "self == oldSelf", "message": "rotateCA is immutable"}]))]
 pub struct RotateCa {
     /// End while both the old and the new CA are trusted. Another operation without this retires the old CA.
@@ -194,8 +198,8 @@ pub struct NodeOperationStatus {
     pub nodes: Vec<NodeProgress>,
     /// How many of them are finished, as in `2/5`.
     #[serde(skip_serializing_if = "is_default")]
-    pub progress: String,
-    /// The workloads of the last five nodes before their change.
+    pub finished_nodes: String,
+    /// The workloads of the latest nodes before their change.
     #[serde(skip_serializing_if = "is_default")]
     pub baselines: Vec<Baseline>,
     /// Side effects that an operator should know of, such as a revoked join token. At most 100.
@@ -204,7 +208,7 @@ pub struct NodeOperationStatus {
     /// When it started.
     #[serde(skip_serializing_if = "is_default")]
     pub start_time: Option<Time>,
-    /// When the current step began.
+    /// When the current step began, or an agent last saw the operation wait.
     #[serde(skip_serializing_if = "is_default")]
     pub step_start_time: Option<Time>,
     /// When it ended.

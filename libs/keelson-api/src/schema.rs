@@ -19,6 +19,8 @@ fn make_structural(schema: &mut Value) {
         return;
     };
     keywords.remove("title");
+    // The API server prunes unknown fields by itself.
+    keywords.retain(|keyword, value| keyword != "additionalProperties" || *value != false);
     remove_null(keywords);
     if let Some(Value::String(text)) = keywords.get_mut("description") {
         *text = text.replace('\n', " ");

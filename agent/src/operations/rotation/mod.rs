@@ -10,7 +10,7 @@ mod trust;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use keelson_api::node_agent::NodeActionType;
 use keelson_api::node_operation::{CurrentNode, OperationType, Stage};
 use keelson_host::cluster::nodes::{self, ClusterNode};
@@ -131,14 +131,6 @@ impl RotationProcedure<'_> {
         late.sort_by_key(|node| !node.control_plane);
         Ok(late)
     }
-
-    async fn listed(&self, name: &str) -> Result<ClusterNode> {
-        let nodes = nodes::list(self.cluster.api).await?;
-        nodes
-            .into_iter()
-            .find(|node| node.name == name)
-            .context("the node has no address")
-    }
 }
 
 impl Procedure for RotationProcedure<'_> {
@@ -150,14 +142,17 @@ impl Procedure for RotationProcedure<'_> {
             None if operation.status.stage.is_some() => self.read_in_progress().await?,
             None => {
                 let rotation = self.start(&nodes::list(api).await?, &mut notices).await?;
-                ca_rotation::write(api, &sealing_key()?, &rotation).await?;
+                ca_rotation::create(api, &sealing_key()?, &rotation).await?;
                 rotation
             }
         };
-        ensure!(
-            !self.revokes_tokens() || rotation.stage == RotationStage::EndTokens,
-            Fatal("a CA rotation is in progress; finish it first with `keelson pki rotate-ca`".into())
-        );
+        if self.revokes_tokens() != (rotation.stage == RotationStage::EndTokens) {
+            bail!(Fatal(String::from(match self.revokes_tokens() {
+                true => "a CA rotation is in progress; finish it first with `keelson pki rotate-ca`",
+                false =>
+                    "a revocation of tokens is in progress; finish it first with `keelson pki rotate-ca --end-tokens`",
+            })));
+        }
         self.revoke_join_tokens(&mut notices).await?;
         Ok(Pass {
             stage: Some(api_stage(rotation.stage)),
@@ -169,7 +164,7 @@ impl Procedure for RotationProcedure<'_> {
     async fn check(&self, node: &CurrentNode, _: &ObservedNode) -> Result<()> {
         let name = &node.name;
         let rotation = self.read_in_progress().await?;
-        let seen = probe::probe_node(self.cluster.api, &rotation, &self.listed(name).await?).await;
+        let seen = probe::probe_node(self.cluster.api, &rotation, &self.cluster.listed(name).await?).await;
         if seen.has_reached(rotation.stage) {
             return Ok(());
         }
@@ -183,7 +178,7 @@ impl Procedure for RotationProcedure<'_> {
     }
 
     async fn request(&self, node: &CurrentNode) -> Result<()> {
-        if !self.listed(&node.name).await?.control_plane {
+        if !self.cluster.is_control_plane(&node.name) {
             // Workers and pods read the trusted CAs from there.
             publish::check_ca_bundle(self.cluster.api, &self.read_in_progress().await?).await?;
         }
@@ -198,7 +193,7 @@ impl Procedure for RotationProcedure<'_> {
 
     async fn finish(&self) -> Result<Outcome> {
         let LiveCluster { api, operation } = *self.cluster;
-        let Some(mut rotation) = self.read().await? else {
+        let Some(rotation) = self.read().await? else {
             return Ok(Outcome::Done);
         };
         // The stage has advanced already, or a node has joined with the certificates of the previous one.
@@ -210,7 +205,7 @@ impl Procedure for RotationProcedure<'_> {
             .rotate_ca
             .as_ref()
             .is_some_and(|settings| settings.keep_old);
-        rotation.stage = match rotation.stage {
+        let next = match rotation.stage {
             RotationStage::Introduce => RotationStage::Sign,
             RotationStage::Sign if keeps_old => return Ok(Outcome::Done),
             RotationStage::Sign => RotationStage::Retire,
@@ -218,7 +213,7 @@ impl Procedure for RotationProcedure<'_> {
                 return ca_rotation::delete(api).await.map(|()| Outcome::Done);
             }
         };
-        ca_rotation::write(api, &sealing_key()?, &rotation).await?;
+        ca_rotation::advance(api, &sealing_key()?, &rotation, next).await?;
         Ok(Outcome::NextStage)
     }
 }

@@ -425,6 +425,9 @@ impl Cluster {
             return block_on(self.check_reports())?.map(|()| None);
         }
         backup::configured::check_change(&self.current, new)?;
+        if new.backup != self.current.backup {
+            volume_backups::create_directory(new)?;
+        }
         agent::enable()?;
         let undoes = self.stored.next.is_some() && !self.is_next(new)?;
         block_on(async {
@@ -442,7 +445,7 @@ impl Cluster {
         })?
     }
 
-    /// This node's part of a change, once the cluster has `new` in place of this configuration.
+    /// Does at once, and with output, what the agents and timers would do later, now that the cluster has `new`.
     fn conclude(&self, new: &ClusterConfig) -> Result<()> {
         let has_new_backup = new.backup.is_some() && new.backup != self.current.backup;
         let ends_backups = new.backup.is_none() && self.stored.current.sealed.backup.is_set();
@@ -463,7 +466,7 @@ impl Cluster {
         if has_new_backup {
             backup::configured::start().context("correct the new backup settings, or run `keelson config rollback`")?;
         } else if ends_backups {
-            backup::configured::stop()?;
+            output::line("daily backups are off, except on nodes that have their own from `keelson backup enable`");
         }
         Ok(())
     }

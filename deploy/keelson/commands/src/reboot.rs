@@ -76,11 +76,13 @@ pub fn run(arguments: &RebootArguments) -> Result<()> {
     let reboot = Reboot { api, arguments };
     let mut done = BTreeSet::new();
     if let Some(running) = block_on(operation::active(api))??.filter(|_| !arguments.dry_run) {
+        // Its success would hide the failures that it continues.
+        done = block_on(rebooted_earlier(api))??;
         let ended = block_on(reboot.resume(running))??;
         if !ended.status.has_ended() {
             return Ok(());
         }
-        done = block_on(rebooted_nodes(api, &ended))??;
+        done.extend(block_on(rebooted_nodes(api, &ended))??);
     }
     let lease = (!arguments.dry_run)
         .then(|| RolloutLease::acquire(api, COMMAND))
@@ -103,6 +105,7 @@ pub fn run(arguments: &RebootArguments) -> Result<()> {
     if !arguments.yes {
         output::confirm()?;
     }
+    block_on(reboot.wait_for_displaced_pods())??;
     let settings = kind::Reboot {
         nodes: nodes.into_iter().map(|node| node.name).collect(),
         allow_downtime: arguments.allow_downtime,
@@ -150,6 +153,14 @@ async fn forget_failures(api: &ApiClient) -> Result<()> {
     legacy::forget_reboot(api).await
 }
 
+async fn rebooted_earlier(api: &ApiClient) -> Result<BTreeSet<String>> {
+    let mut names = legacy::rebooted_nodes(api).await?;
+    for failed in failures(api).await? {
+        names.extend(rebooted_nodes(api, &failed).await?);
+    }
+    Ok(names)
+}
+
 /// Including the node at which it has failed, if that has gone down.
 async fn rebooted_nodes(api: &ApiClient, operation: &Operation) -> Result<BTreeSet<String>> {
     let status = &operation.status;
@@ -175,6 +186,21 @@ impl Reboot<'_> {
         self.arguments.all || self.arguments.nodes.contains(name)
     }
 
+    /// The workloads of the node at which the last run failed must recover before another node is drained.
+    async fn wait_for_displaced_pods(&self) -> Result<()> {
+        let node = failures(self.api)
+            .await?
+            .into_iter()
+            .find_map(|failed| failed.status.current);
+        let Some(node) = node.filter(|node| !self.arguments.skip.names.contains(&node.name)) else {
+            return Ok(());
+        };
+        let (name, replicas) = (node.name, workloads::ReadyReplicas(node.ready_replicas));
+        output::line(format_args!("{name}: waiting for its workloads"));
+        let recovered = retry(self.arguments.timeout, async || replicas.check(self.api).await).await;
+        recovered.map_err(|error| anyhow!("{error:#}\nto go on regardless, add --skip {name}"))
+    }
+
     /// Follows the operation of an earlier run, if it reboots nothing but what this one would.
     async fn resume(&self, running: Operation) -> Result<Operation> {
         let skipped = BTreeSet::from_iter(running.spec.skip_nodes.iter().chain(&self.arguments.skip.names));
@@ -190,7 +216,7 @@ impl Reboot<'_> {
             .await
     }
 
-    /// In order: the workers, the control plane, and this host last of its role. `done` are left out.
+    /// In order: the workers, the control plane, and this host. `done` are left out.
     async fn select(&self, done: &BTreeSet<String>) -> Result<Vec<ClusterNode>> {
         let Self { api, arguments } = *self;
         let all = nodes::list(api).await?;
@@ -202,10 +228,7 @@ impl Reboot<'_> {
         }
         let mut nodes = arguments.skip.filter(&all, |node| &node.name)?;
         nodes.retain(|node| self.includes(&node.name) && !done.contains(&node.name));
-        let mut earlier = legacy::rebooted_nodes(api).await?;
-        for failed in failures(api).await? {
-            earlier.extend(rebooted_nodes(api, &failed).await?);
-        }
+        let earlier = rebooted_earlier(api).await?;
         for node in nodes.extract_if(.., |node| earlier.contains(&node.name) && !arguments.if_required) {
             output::line(format_args!(
                 "{}: rebooted by an interrupted run; to start over, use --cancel first",
@@ -218,7 +241,7 @@ impl Reboot<'_> {
             ));
         }
         let mut nodes = self.due(nodes).await?;
-        nodes.sort_by_key(|node| (node.control_plane, is_this_host(node)));
+        nodes.sort_by_key(|node| (is_this_host(node), node.control_plane));
         if let Some(first) = nodes.iter().find(|node| node.control_plane) {
             ensure!(
                 all.iter().filter(|node| node.control_plane).count() >= 3 || arguments.allow_downtime,

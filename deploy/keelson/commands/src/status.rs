@@ -280,7 +280,7 @@ async fn report_separate_clusters(nodes: &NodeList, members: &[member::MemberSta
     problems
 }
 
-/// Only an abandoned configuration change is a problem. After any other failure, the nodes are as they were or have their
+/// Only an abandoned operation or configuration change is a problem. After any other failure, the nodes are as they were or have their
 /// own line.
 async fn report_unfinished_work(nodes: &NodeList) -> Result<usize> {
     let api = nodes.api()?;
@@ -304,7 +304,21 @@ async fn report_unfinished_work(nodes: &NodeList) -> Result<usize> {
         ));
     }
     if operations.iter().any(|operation| !operation.status.has_ended()) {
-        return Ok(0);
+        let is_running = async || {
+            anyhow::Ok(
+                crate::operation::active(&api)
+                    .await?
+                    .is_some_and(|each| each.status.is_running()),
+            )
+        };
+        if !is_running().await? || lease::is_in_use(&api).await? || !is_running().await? {
+            return Ok(0);
+        }
+        warn("no agent carries it out; see `journalctl -u keelson-config` on the control plane nodes".into());
+        return Ok(1);
+    }
+    if keelson_host::cluster::ca_rotation::is_in_progress(&api).await? {
+        warn("a rotation of the CAs or a revocation of tokens; finish it by repeating `keelson pki rotate-ca`".into());
     }
     for (name, _) in RebootMark::list(&api).await? {
         warn(format!(

@@ -3,14 +3,14 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::api::{self, ApiClient};
+use super::api::ApiClient;
 use super::sealed;
-use crate::pki::rotation::{CaRotation, SharedKeyFiles};
+use crate::pki::rotation::{CaRotation, RotationStage, SharedKeyFiles};
 
 const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
 const SECRET_NAME: &str = "keelson-authority";
@@ -27,10 +27,20 @@ pub fn sealing_key(pki: &Path) -> Result<String> {
 
 /// The rotation in progress, if any.
 pub async fn read(api: &ApiClient, key: &str) -> Result<Option<CaRotation>> {
-    let secret = match api.get(&format!("{SECRETS_PATH}/{SECRET_NAME}")).await {
-        Err(error) if api::is_not_found(&error) => return Ok(None),
-        secret => secret?,
-    };
+    let secret = read_secret(api).await?;
+    (!secret.is_null()).then(|| open(&secret, key)).transpose()
+}
+
+/// Needs no key.
+pub async fn is_in_progress(api: &ApiClient) -> Result<bool> {
+    Ok(!read_secret(api).await?.is_null())
+}
+
+async fn read_secret(api: &ApiClient) -> Result<Value> {
+    api.get_optional(&format!("{SECRETS_PATH}/{SECRET_NAME}")).await
+}
+
+fn open(secret: &Value, key: &str) -> Result<CaRotation> {
     let wrong = || {
         format!(
             "Secret kube-system/{SECRET_NAME} was not written by `keelson pki rotate-ca` or cannot be decrypted here; it may hold the only copy of the new CA, so run the command on another control plane node, and save the Secret before you delete it"
@@ -43,25 +53,34 @@ pub async fn read(api: &ApiClient, key: &str) -> Result<Option<CaRotation>> {
             files.get(STATE_FILE_NAME).map_or("", String::as_str),
         )?)
     };
-    read().with_context(wrong).map(Some)
+    read().with_context(wrong)
 }
 
-pub async fn write(api: &ApiClient, key: &str, change: &CaRotation) -> Result<()> {
+fn sealed_data(change: &CaRotation, key: &str) -> Result<Value> {
     let files = SharedKeyFiles::from([(STATE_FILE_NAME.to_owned(), serde_json::to_string(change)?)]);
-    let data = json!({ SEALED_DATA_KEY: STANDARD.encode(sealed::seal(&files, key)?) });
-    let result = api
-        .create(
-            SECRETS_PATH,
-            &json!({ "metadata": { "name": SECRET_NAME }, "data": data }),
-        )
-        .await;
-    match result {
-        Err(error) if api::is_already_exists(&error) => {
-            let path = format!("{SECRETS_PATH}/{SECRET_NAME}");
-            api.patch(&path, &json!({ "data": data })).await.map(drop)
-        }
-        result => result.map(drop),
-    }
+    Ok(json!({ SEALED_DATA_KEY: STANDARD.encode(sealed::seal(&files, key)?) }))
+}
+
+/// Fails if a rotation is in progress, whose CA must not be overwritten.
+pub async fn create(api: &ApiClient, key: &str, change: &CaRotation) -> Result<()> {
+    let secret = json!({"metadata": {"name": SECRET_NAME}, "data": sealed_data(change, key)?});
+    api.create(SECRETS_PATH, &secret).await.map(drop)
+}
+
+/// Fails unless `expected` is still stored.
+pub async fn advance(api: &ApiClient, key: &str, expected: &CaRotation, stage: RotationStage) -> Result<()> {
+    let secret = read_secret(api).await?;
+    ensure!(
+        !secret.is_null() && open(&secret, key)? == *expected,
+        "another agent has advanced the rotation"
+    );
+    let mut change = expected.clone();
+    change.stage = stage;
+    let metadata = json!({"resourceVersion": secret["metadata"]["resourceVersion"]});
+    let patch = json!({"metadata": metadata, "data": sealed_data(&change, key)?});
+    api.patch(&format!("{SECRETS_PATH}/{SECRET_NAME}"), &patch)
+        .await
+        .map(drop)
 }
 
 pub async fn delete(api: &ApiClient) -> Result<()> {

@@ -82,6 +82,8 @@ pub struct StoredConfig {
     pub next: Option<Revision>,
     /// The nodes that may have `next`, in order.
     pub released: Vec<String>,
+    /// The last of them before its change, for an operation that resumes another's rollout.
+    pub baseline: Option<super::legacy::StoredBaseline>,
     /// The latest configurations, oldest first.
     #[serde(default)]
     pub history: Vec<HistoryEntry>,

@@ -18,6 +18,10 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases
 const NAME: &str = "keelson-rollout";
 /// The holder's boot ID and PID, by which its host can tell at once that it has ended.
 const PROCESS_ANNOTATION: &str = "keelson.dev/process";
+/// The NodeOperation for which an agent holds it.
+const OPERATION_ANNOTATION: &str = "keelson.dev/operation";
+/// How much longer commands wait for such a Lease, so that another agent takes it and resumes the operation.
+const AGENTS_FIRST: Duration = Duration::from_secs(20);
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const DURATION: Duration = Duration::from_secs(30);
 /// How long the API may be away while the holder restarts an API server.
@@ -99,7 +103,7 @@ impl RolloutLease {
         let deadline = Instant::now() + timeout;
         loop {
             let previous = block_on(wait_until_free(api, &boot, deadline))??;
-            if let Some(lease) = Self::take(api, holder, &previous, OUTAGE_TIMEOUT.min(timeout))? {
+            if let Some(lease) = Self::take(api, holder, None, &previous, OUTAGE_TIMEOUT.min(timeout))? {
                 return Ok(lease);
             }
             ensure!(Instant::now() < deadline, LeaseHeld("another command".into()));
@@ -107,7 +111,12 @@ impl RolloutLease {
     }
 
     /// Does not wait. Call it every few seconds with the same `observer`, which notices an expiry.
-    pub fn try_acquire(api: &ApiClient, holder: &str, observer: &mut LeaseObserver) -> Result<Attempt> {
+    pub fn try_acquire(
+        api: &ApiClient,
+        operation: &TypedObject<NodeOperationSpec>,
+        observer: &mut LeaseObserver,
+    ) -> Result<Attempt> {
+        let holder = holder_for(operation);
         let previous = block_on(read(api))??;
         let unchanged_for = observer.observe(&previous["spec"], Instant::now());
         // A process that has lost its turn may not have managed to release the Lease.
@@ -116,15 +125,21 @@ impl RolloutLease {
         {
             return Ok(Attempt::Held(other));
         }
-        let lease = Self::take(api, holder, &previous, Duration::ZERO)?;
-        Ok(lease.map_or_else(|| Attempt::Held(holder.to_owned()), Attempt::Acquired))
+        let lease = Self::take(api, &holder, Some(operation.name()), &previous, Duration::ZERO)?;
+        Ok(lease.map_or(Attempt::Held(holder), Attempt::Acquired))
     }
 
     /// `None` if another process was faster.
-    fn take(api: &ApiClient, holder: &str, previous: &Value, timeout: Duration) -> Result<Option<Self>> {
+    fn take(
+        api: &ApiClient,
+        holder: &str,
+        operation: Option<&str>,
+        previous: &Value,
+        timeout: Duration,
+    ) -> Result<Option<Self>> {
         let process = own_process()?;
         let lease = json!({
-            "metadata": {"name": NAME, "annotations": {PROCESS_ANNOTATION: process}},
+            "metadata": {"name": NAME, "annotations": {PROCESS_ANNOTATION: process, OPERATION_ANNOTATION: operation.unwrap_or_default()}},
             "spec": {"holderIdentity": holder, "leaseDurationSeconds": DURATION.as_secs(), "acquireTime": now(), "renewTime": now()},
         });
         let take = async || match write(api, previous, lease.clone()).await {
@@ -220,8 +235,8 @@ async fn wait_until_free(api: &ApiClient, own_boot: &str, deadline: Instant) -> 
     // Without the time of outages, in which the holder cannot renew.
     let mut unchanged_for = Duration::ZERO;
     let mut announced = None;
-    while let Some(holder) = running_holder(&lease, own_boot) {
-        if unchanged_for > DURATION {
+    while let Some((holder, duration)) = holder_to_wait_for(&lease, own_boot) {
+        if unchanged_for > duration {
             break;
         }
         if announced.as_ref() != Some(&holder) {
@@ -233,13 +248,24 @@ async fn wait_until_free(api: &ApiClient, own_boot: &str, deadline: Instant) -> 
         tokio::time::sleep(RENEW_INTERVAL).await;
         unchanged_for += RENEW_INTERVAL;
         let current = retry(OUTAGE_TIMEOUT, async || read(api).await).await?;
-        if current["spec"] != lease["spec"] && running_holder(&current, own_boot).is_some() {
+        if current["spec"] != lease["spec"] && holder_to_wait_for(&current, own_boot).is_some() {
             ensure!(Instant::now() < deadline, LeaseHeld(holder));
             unchanged_for = Duration::ZERO;
         }
         lease = current;
     }
     Ok(lease)
+}
+
+/// For a command, with how long the Lease lasts without a renewal.
+fn holder_to_wait_for(lease: &Value, own_boot: &str) -> Option<(String, Duration)> {
+    let operation = lease["metadata"]["annotations"][OPERATION_ANNOTATION].as_str();
+    let holder = lease["spec"]["holderIdentity"].as_str()?;
+    // Older commands leave the annotation as it is.
+    match operation.filter(|name| !name.is_empty() && holder.contains(name)) {
+        Some(_) => Some((holder.escape_debug().to_string(), DURATION + AGENTS_FIRST)),
+        None => running_holder(lease, own_boot).map(|holder| (holder, DURATION)),
+    }
 }
 
 /// `None` if the Lease is released, or its holder ran on this host and has ended.

@@ -6,12 +6,41 @@ use anyhow::Result;
 use api::Object;
 use api::core::v1::Node;
 use keelson_api::node_agent::NodeConfiguration;
-use serde::Deserialize;
+use keelson_api::node_operation::Baseline;
+use serde::{Deserialize, Serialize};
 
 use super::api::ApiClient;
 use super::config_store::NodeReport;
 
 const REBOOT_RUN_PATH: &str = "/api/v1/namespaces/kube-system/configmaps/keelson-reboot";
+
+/// A [`Baseline`] with the keys that older agents require in the stored configuration.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StoredBaseline {
+    node: String,
+    pressure: Vec<String>,
+    ready_pod_uids: Vec<String>,
+}
+
+impl From<Baseline> for StoredBaseline {
+    fn from(baseline: Baseline) -> Self {
+        Self {
+            node: baseline.node,
+            pressure: baseline.pressure,
+            ready_pod_uids: baseline.ready_pod_uids,
+        }
+    }
+}
+
+impl From<StoredBaseline> for Baseline {
+    fn from(stored: StoredBaseline) -> Self {
+        Self {
+            node: stored.node,
+            pressure: stored.pressure,
+            ready_pod_uids: stored.ready_pod_uids,
+        }
+    }
+}
 
 fn report(node: &Node) -> Option<NodeReport> {
     serde_json::from_str(node.annotations().get(diagnosis::REPORT_ANNOTATION)?).ok()

@@ -1,6 +1,7 @@
 //! The API client, and what `keelson` reads and stores through it.
 
 pub mod api;
+pub mod backup_record;
 pub mod ca_rotation;
 pub mod config_history;
 pub mod config_objects;

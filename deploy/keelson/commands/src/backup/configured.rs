@@ -12,7 +12,7 @@ use keelson_host::node::{rehearsal, services};
 use keelson_host::system::{block_on, output};
 
 use super::passphrase::Passphrase;
-use super::record::{self, BackupRecord};
+use super::record;
 use super::s3::S3Folder;
 use super::schedule;
 use super::take::{self, BackupJob};
@@ -164,18 +164,12 @@ pub(super) fn responsible_peer() -> Result<Option<String>> {
 pub fn start() -> Result<()> {
     let (nodes, machine) = take::load_local_control_plane()?;
     services::reconcile(&block_on(services::current_revision(&nodes.api()?, true))??.sealed)?;
-    schedule::write_record(&BackupRecord {
-        machine,
-        directory: String::new(),
-        problem: None,
-        ..schedule::read_record()?.unwrap_or_default()
-    })?;
+    block_on(record::restart(&nodes.api()?, machine))??;
     let (_, config) = load()?.context("this is no control plane node")?;
     let settings = config
         .backup
         .clone()
         .context("the key `backup` has just been removed")?;
-    volume_backups::create_directory(&config)?;
     output::note("taking a backup");
     schedule::run_service()?;
     let directory = schedule::read_record()?.unwrap_or_default().directory;
@@ -202,14 +196,5 @@ pub fn start() -> Result<()> {
             );
         }
     }
-    Ok(())
-}
-
-/// Called when the key has been removed, so that the missing backups raise no alert.
-pub fn stop() -> Result<()> {
-    let (nodes, _) = take::load_local_control_plane()?;
-    let machine = schedule::read_record()?.unwrap_or_default().machine;
-    block_on(record::clear(&nodes.api()?, &machine))??;
-    output::line("daily backups are off, except on nodes that have their own from `keelson backup enable`");
     Ok(())
 }
