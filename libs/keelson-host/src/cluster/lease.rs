@@ -1,5 +1,6 @@
 //! The Lease that keeps two rollouts, upgrades, certificate renewals or reboots from taking nodes down at the same time.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
@@ -22,6 +23,8 @@ const PROCESS_ANNOTATION: &str = "keelson.dev/process";
 const OPERATION_ANNOTATION: &str = "keelson.dev/operation";
 /// How much longer commands wait for such a Lease, so that another agent takes it and resumes the operation.
 const AGENTS_FIRST: Duration = Duration::from_secs(20);
+/// The inode that the kernel reserves for it.
+const INITIAL_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const DURATION: Duration = Duration::from_secs(30);
 /// How long the API may be away while the holder restarts an API server.
@@ -208,7 +211,12 @@ fn own_process() -> Result<String> {
 /// What precedes the PID in the annotation of a holder on this host.
 fn boot_prefix() -> Result<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("cannot read the boot ID")?;
-    Ok(boot.replace('\n', "/"))
+    // Nodes that are containers can see the same boot ID, but not each other's processes.
+    let namespace = std::fs::metadata("/proc/self/ns/pid").map_or(INITIAL_PID_NAMESPACE, |link| link.ino());
+    Ok(match namespace {
+        INITIAL_PID_NAMESPACE => format!("{}/", boot.trim()),
+        _ => format!("{}+{namespace}/", boot.trim()),
+    })
 }
 
 /// Fails with 409 if the Lease has changed since `previous`.
