@@ -219,7 +219,8 @@ async fn request_certificate(api: &ApiClient, node: &str, wanted: &CsrParams<'_>
             ));
             has_logged = true;
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        // Each poll opens a connection, and a request that needs an operator stays pending for long.
+        tokio::time::sleep(Duration::from_millis(if has_logged { 1000 } else { 50 })).await;
     }
 }
 
