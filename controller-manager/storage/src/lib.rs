@@ -3,6 +3,7 @@
 pub mod attach_detach;
 pub mod ephemeral_volume;
 pub mod local_snapshot;
+mod operations;
 pub mod persistent_volume;
 pub mod storage_metrics;
 pub mod storage_protection;

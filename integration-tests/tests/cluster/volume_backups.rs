@@ -156,6 +156,27 @@ impl Fixture {
         self.kubectl(&format!("exec app-0 -- sh -c '{script}'"))
     }
 
+    /// Applies an object of `keelson.dev`.
+    fn apply(&self, kind: &str, name: &str, spec: &Value) {
+        let object = json!({"apiVersion": "keelson.dev/v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
+        let kubectl = self.cluster.kubectl();
+        kubectl.run_with("apply --validate=false -f -", &object.to_string());
+    }
+
+    /// Returns the object's status.
+    fn wait_for_phase(&self, object: &str, phase: &str) -> Value {
+        poll(&format!("{object} is {phase}"), || {
+            let mut object: Value =
+                serde_json::from_str(&self.kubectl(&format!("get {object} -o json"))).expect("JSON");
+            let status = object["status"].take();
+            if status["phase"] == phase {
+                Ok(status)
+            } else {
+                Err(status.to_string())
+            }
+        })
+    }
+
     fn restart_kubelet(&self, node: &str) {
         self.cluster.kill(node, "kubelet");
         self.cluster.keelson(&["up"]);
@@ -180,6 +201,51 @@ fn newest_data_is_restored() {
     let fixture = &Fixture::start();
     file_replaced_with_the_same_size_and_time(fixture);
     superseded_claim(fixture);
+}
+
+#[test]
+fn objects_are_carried_out_without_the_command() {
+    let fixture = &Fixture::start();
+    backup_objects(fixture);
+}
+
+fn backup_objects(fixture: &Fixture) {
+    fixture.apply("VolumeBackup", "typo", &json!({"claimName": "typo"}));
+    fixture.in_pod("echo first > /data/file; : > /data/hang");
+    for name in ["first", "second"] {
+        fixture.apply("VolumeBackup", name, &json!({"claimName": DATA}));
+    }
+    let hook = fixture.path_of(DATA).join("hook");
+    eventually("the backup starts", || hook.exists());
+    fixture.cluster.kill("node-1", "kube-controller-manager");
+    fixture.in_pod("rm /data/hang");
+    fixture.cluster.keelson(&["up"]);
+    let mut ids = ["first", "second"].map(|name| {
+        let status = fixture.wait_for_phase(&format!("volumebackup/{name}"), "Succeeded");
+        status["backup"]["id"].as_str().expect("an ID")[..8].to_owned()
+    });
+    let mut stored = fixture.backup_ids(DATA);
+    for id in &mut stored {
+        id.truncate(8);
+    }
+    ids.sort();
+    stored.sort();
+    assert_eq!(stored, ids);
+    fixture.kubectl("wait --for=condition=Complete volumebackup/first");
+
+    fixture.wait_for_phase("volumebackup/typo", "Failed");
+    eventually("the failure is an event", || {
+        fixture.kubectl("describe volumebackup typo").contains("Warning")
+    });
+    let patch = |spec: Value| {
+        let line = format!("patch volumebackup typo --type=merge -p '{}'", json!({"spec": spec}));
+        fixture.cluster.kubectl().call(&line).code
+    };
+    assert_ne!(patch(json!({"claimName": DATA})), 0);
+    assert_eq!(patch(json!({"ttlSecondsAfterFinished": 0})), 0);
+    eventually("the object expires", || {
+        !fixture.kubectl("get volumebackups").contains("typo")
+    });
 }
 
 /// As in a cluster whose own backup is older than the claim that last had the name.

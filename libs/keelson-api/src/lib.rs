@@ -9,6 +9,8 @@ mod definition;
 pub mod node_agent;
 pub mod node_operation;
 mod schema;
+pub mod volume_backup;
+pub mod volume_operation;
 
 pub use conditions::{Condition, ConditionStatus, Conditions, Time};
 use serde_json::Value;
@@ -18,7 +20,11 @@ pub const VERSION: &str = "v1";
 
 /// The CustomResourceDefinitions of the group.
 pub fn definitions() -> Vec<Value> {
-    vec![node_agent::definition(), node_operation::definition()]
+    vec![
+        node_agent::definition(),
+        node_operation::definition(),
+        volume_backup::definition(),
+    ]
 }
 
 /// For `skip_serializing_if`.

@@ -1,7 +1,7 @@
 //! Decides which local volumes are backed up, and gives each node the passwords of its own volumes' repositories.
 //! Reports their problems on the claims.
 
-mod plan;
+pub(crate) mod plan;
 mod warnings;
 
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use api::{ByteString, Object, ObjectKey};
 use client::{Client, DeleteParams, Event, EventRecorder, EventType};
 use controller::{Action, Error, Queue};
 use jiff::Timestamp;
+use keelson_api::volume_backup::VolumeBackupSpec;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::BackupPolicy;
 use local_volumes::restore::{ORIGIN_ANNOTATION, RestoreRequest};
@@ -20,13 +21,17 @@ use local_volumes::state::VolumeState;
 use parking_lot::Mutex;
 use volume_backup::secrets::{self, NodeCredentials};
 
+use crate::operations;
 use crate::volume_metrics::first_use;
 use kube_controller_manager_shared::indexes::node_of;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup, LazyCache, NODE};
 use plan::{ClusterSettings, ObservedVolume};
 use warnings::RecordedWarnings;
 
+const COMPONENT: &str = "volume-backup-controller";
+
 pub fn start(setup: &mut ControllerSetup) {
+    operations::start::<VolumeBackupSpec>(setup, "volume_backup_objects", COMPONENT);
     let queue = setup.queue("volume_backup");
     let enqueue_all = all_nodes(&queue, setup.informers.persistent_volumes.lazy_cache());
 
@@ -65,7 +70,7 @@ pub fn start(setup: &mut ControllerSetup) {
     });
 
     let client = setup.client.clone();
-    let events = setup.events("volume-backup-controller");
+    let events = setup.events(COMPONENT);
     setup.run("volume_backup", queue, 1, move |caches| {
         let controller = Arc::new(VolumeBackupController {
             client,

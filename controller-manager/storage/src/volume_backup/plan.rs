@@ -44,7 +44,7 @@ pub(super) fn wants_backups(annotations: &BTreeMap<String, String>) -> Option<bo
 }
 
 /// Only the volume's side proves a binding, and neither a tenant nor a node can write it.
-pub(super) fn repository_of(volume: &PersistentVolume) -> Option<RepositoryPath> {
+pub(crate) fn repository_of(volume: &PersistentVolume) -> Option<RepositoryPath> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
     RepositoryPath::new(claim.namespace.as_ref()?, claim.name.as_ref()?, claim.uid.as_ref()?)
 }

@@ -1,102 +1,63 @@
 //! `keelson volume backup` and `keelson volume backups`.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
+use keelson_api::volume_backup::{VolumeBackupSpec, VolumeBackupStatus};
+use keelson_api::volume_operation::NODE_ERROR;
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::config_store::random_hex;
 use keelson_host::cluster::volume_backups;
-use keelson_host::cluster::workloads::has_condition;
 use keelson_host::system::{block_on, output, report};
-use local_volumes::backup::{BackupPolicy, BackupStatus};
-use local_volumes::restore::RestoreRequest;
+use local_volumes::backup::BackupStatus;
 use serde_json::json;
-use volume_backup::{REQUEST_ANNOTATION, RESTORE_SUPPORT_ANNOTATION};
 
 use super::claims::{ClaimName, LocalVolume};
 use super::format;
+use super::operation::{Followed, POLL_INTERVAL, TTL_SECONDS};
 use super::repositories::Repositories;
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// For kube-controller-manager to see a new claim or new settings.
-const POLICY_WAIT_POLLS: u32 = 10;
 
 pub(super) fn back_up_now(api: &ApiClient, claim: &str) -> Result<()> {
     let claim = ClaimName::parse(claim, &api.namespace)?;
     block_on(async {
-        volume_backups::read(api).await?;
-        let volume = wait_for_policy(api, &claim).await?;
-        check_can_back_up(api, &volume).await?;
-        let request = random_hex::<8>()?;
-        volume.annotate(api, REQUEST_ANNOTATION, &request).await?;
-        output::line(format_args!("{claim}: backing up on {}", volume.node));
-        let status = wait_for_result(api, volume, &request).await?;
-        ensure!(
-            !status.has_no_data,
-            "{claim} has no data on its node: no pod has used it yet, or it is lost; see `keelson volume list`"
-        );
-        if let Some(error) = status.error {
+        let destination = volume_backups::read(api).await?.destination;
+        let volume = LocalVolume::of_claim(api, &claim).await?;
+        let status = take_backup(api, &claim).await?;
+        if status.summary.reason() == NODE_ERROR {
+            let report: BackupStatus = volume.reload(api).await?.annotation().unwrap_or_default();
+            let error = report.error.unwrap_or(status.summary.message);
             bail!("{claim}: {}", format::untrusted(&error));
         }
-        let backup = status.last_good.context("the node reported no backup")?;
+        let backup = status.backup.context(status.summary.message)?;
         output::line(format_args!(
             "{claim}: backup {:.8} of {} is in {}",
-            format::untrusted(&backup.snapshot),
-            format::size(backup.bytes),
-            format::untrusted(&backup.repository)
+            backup.id,
+            format::size(backup.size_bytes),
+            destination.url(&volume.repository)
         ));
         Ok(())
     })?
 }
 
-async fn wait_for_policy(api: &ApiClient, claim: &ClaimName) -> Result<LocalVolume> {
-    for _ in 0..POLICY_WAIT_POLLS {
-        let volume = LocalVolume::of_claim(api, claim).await?;
-        if volume.annotation::<BackupPolicy>().is_some() {
-            return Ok(volume);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    bail!("{claim} is excluded from backups; annotate it with keelson.dev/backup=true")
-}
-
-async fn check_can_back_up(api: &ApiClient, volume: &LocalVolume) -> Result<()> {
-    let name = &volume.node;
-    let node = api.get_optional(&format!("/api/v1/nodes/{name}")).await?;
-    ensure!(has_condition(&node, "Ready"), "the volume's node {name} is not Ready");
-    ensure!(
-        node["metadata"]["annotations"][RESTORE_SUPPORT_ANNOTATION].is_string(),
-        "the kubelet of {name} cannot back up volumes; upgrade it"
-    );
-    ensure!(
-        RestoreRequest::pending_in_object(&volume.object).is_none(),
-        "{} is being restored",
-        volume.claim()
-    );
-    ensure!(
-        volume.annotation::<BackupPolicy>().is_some(),
-        "the backups of {} were turned off",
-        volume.claim()
-    );
-    Ok(())
-}
-
-async fn wait_for_result(api: &ApiClient, mut volume: LocalVolume, request: &str) -> Result<BackupStatus> {
-    let mut shown = None;
+/// Returns the final status.
+async fn take_backup(api: &ApiClient, claim: &ClaimName) -> Result<VolumeBackupStatus> {
+    let spec = VolumeBackupSpec {
+        claim_name: claim.name.clone(),
+        ttl_seconds_after_finished: TTL_SECONDS,
+    };
+    let mut backup = Followed::create(api, &claim.namespace, &spec).await?;
+    let mut shown = String::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        volume = volume.reload(api).await?;
-        let status: BackupStatus = volume.annotation().unwrap_or_default();
-        // A later request of another operator replaces this one, and serves the same purpose.
-        let latest = volume.object["metadata"]["annotations"][REQUEST_ANNOTATION].as_str();
-        if status.request.is_some() && [Some(request), latest].contains(&status.request.as_deref()) {
-            return Ok(status);
+        backup.refresh(api).await?;
+        let summary = &backup.object.status.summary;
+        if summary.has_ended() {
+            return Ok(backup.object.status);
         }
-        check_can_back_up(api, &volume).await?;
-        if let Some(progress) = status.progress.filter(|_| status.progress != shown) {
-            output::line(format_args!("{}: {}", volume.claim(), format::progress(progress)));
-            shown = status.progress;
+        let line = summary
+            .progress
+            .map_or_else(|| summary.message.clone(), format::progress);
+        if line != shown && summary.start_time.is_some() {
+            output::line(format_args!("{claim}: {line}"));
+            shown = line;
         }
     }
 }

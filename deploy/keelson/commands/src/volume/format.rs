@@ -1,8 +1,8 @@
 //! Sizes, ages and progress for people to read.
 
 use jiff::Timestamp;
+use keelson_api::volume_operation::Progress;
 use keelson_host::system::output;
-use local_volumes::Progress;
 
 pub(super) fn size(bytes: u64) -> String {
     let mut number = bytes as f64;
@@ -29,7 +29,7 @@ pub(super) fn progress(progress: Progress) -> String {
     if progress.total_bytes == 0 {
         return "preparing".to_owned();
     }
-    format!("{} of {}", size(progress.done_bytes), size(progress.total_bytes))
+    format!("{} of {}", size(progress.bytes_done), size(progress.total_bytes))
 }
 
 /// Text that a node wrote.

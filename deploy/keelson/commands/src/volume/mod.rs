@@ -5,6 +5,7 @@ mod claims;
 mod format;
 pub(super) mod list;
 pub(crate) mod maintenance;
+mod operation;
 mod relocate;
 mod repositories;
 mod restore;

@@ -293,6 +293,10 @@ impl Running<'_> {
             "{node} is no longer Ready; the restore continues when it returns, or run the command again with --to"
         );
         if let Some(progress) = status.progress {
+            let progress = keelson_api::volume_operation::Progress {
+                bytes_done: progress.done_bytes,
+                total_bytes: progress.total_bytes,
+            };
             let line = format!("{claim}: {}", format::progress(progress));
             if line != self.last_line {
                 output::line(&line);

@@ -1,0 +1,137 @@
+//! VolumeBackup: a backup of one local volume, outside its schedule.
+
+use api::CustomKind;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::definition::Definition;
+use crate::volume_operation::{Summary, VolumeOperation};
+use crate::{Time, is_default};
+
+pub(crate) fn definition() -> Value {
+    let definition = Definition {
+        description: "VolumeBackup backs up the local volume of a PersistentVolumeClaim once. The backup expires like \
+            a scheduled one, whether or not this object exists.",
+        is_namespaced: true,
+        columns: &[
+            ("Claim", "string", ".spec.claimName"),
+            ("Phase", "string", ".status.phase"),
+            ("Bytes", "integer", ".status.backup.sizeBytes"),
+        ],
+        wide_columns: &[
+            ("Node", "string", ".status.nodeName"),
+            ("Message", "string", ".status.message"),
+        ],
+        selectable_fields: &[".spec.claimName", ".status.phase", ".status.nodeName"],
+    };
+    definition.build::<VolumeBackupSpec>()
+}
+
+impl CustomKind for VolumeBackupSpec {
+    type Status = VolumeBackupStatus;
+
+    const GROUP: &'static str = crate::GROUP;
+    const VERSION: &'static str = crate::VERSION;
+    const KIND: &'static str = "VolumeBackup";
+    const RESOURCE: &'static str = "volumebackups";
+}
+
+impl VolumeOperation for VolumeBackupSpec {
+    fn claim_name(&self) -> &str {
+        &self.claim_name
+    }
+
+    fn ttl_seconds_after_finished(&self) -> Option<i32> {
+        self.ttl_seconds_after_finished
+    }
+
+    fn summary(status: &VolumeBackupStatus) -> &Summary {
+        &status.summary
+    }
+
+    fn summary_mut(status: &mut VolumeBackupStatus) -> &mut Summary {
+        &mut status.summary
+    }
+}
+
+/// What to back up. Only `ttlSecondsAfterFinished` can be changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-validations" = [
+    {"rule": "self.claimName == oldSelf.claimName", "message": "claimName is immutable"},
+]))]
+pub struct VolumeBackupSpec {
+    /// The PersistentVolumeClaim, in the same namespace.
+    #[schemars(length(min = 1, max = 253))]
+    pub claim_name: String,
+    /// Deletes the object, but not the backup, this long after it has ended. Leave it unset for an object that is
+    /// applied from Git, which would be created and carried out again.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub ttl_seconds_after_finished: Option<i32>,
+}
+
+/// How far the backup has come, and its result.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct VolumeBackupStatus {
+    #[serde(flatten)]
+    pub summary: Summary,
+    /// The claim's PersistentVolume.
+    #[serde(skip_serializing_if = "is_default")]
+    pub volume_name: String,
+    /// The node that has its data.
+    #[serde(skip_serializing_if = "is_default")]
+    pub node_name: String,
+    /// The backup that was taken.
+    #[serde(skip_serializing_if = "is_default")]
+    pub backup: Option<StoredBackup>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct StoredBackup {
+    /// The restic repository, as `NAMESPACE/NAME/UID` of the claim that was backed up.
+    #[schemars(length(max = 768), regex(pattern = "^[^/]+/[^/]+/[^/]+$"))]
+    pub repository: String,
+    /// The ID of the restic snapshot.
+    #[schemars(length(max = 64), regex(pattern = "^[0-9a-f]{8,}$"))]
+    pub id: String,
+    /// The instant whose data the backup has.
+    pub time: Time,
+    /// The space that the volume's files took on disk.
+    pub size_bytes: u64,
+    /// The volume's capacity.
+    pub capacity_bytes: u64,
+    /// The volume's mode.
+    pub volume_mode: VolumeMode,
+    /// The volume's StorageClass.
+    #[schemars(length(max = 253))]
+    pub storage_class_name: String,
+    /// The volume's access mode.
+    #[schemars(length(max = 63))]
+    pub access_mode: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum VolumeMode {
+    /// A directory.
+    #[default]
+    Filesystem,
+    /// A raw block device.
+    Block,
+}
+
+impl VolumeMode {
+    pub fn new(is_block: bool) -> Self {
+        if is_block { Self::Block } else { Self::Filesystem }
+    }
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Filesystem => "Filesystem",
+            Self::Block => "Block",
+        }
+    }
+}
