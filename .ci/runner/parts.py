@@ -115,7 +115,7 @@ FULL: dict[str, Part] = {
         files=(f"{TESTS}/cluster", f"{TESTS}/clients"),
         covers=(
             *("apiserver", "gateway", "kube-proxy", "kubelet", "deploy/grafana", "deploy/keelson", "deploy/prometheus"),
-            *("libs/check-pod", "libs/diagnosis", "libs/local-volumes", "libs/volume-backup"),
+            *("libs/check-pod", "libs/diagnosis", "libs/local-volumes", "libs/volume-backup", "libs/volume-planning"),
         ),
     ),
     "systemd": Part(
@@ -137,7 +137,10 @@ FULL: dict[str, Part] = {
             "tinyproxy",
         ),
         files=(*HOST_TESTS, f"{TESTS}/systemd/migration/mod.rs", "docs", "README.md", "deploy/README.md"),
-        covers=("agent", "deploy", "libs/daemon", "libs/local-volumes", "libs/volume-backup"),
+        covers=(
+            *("agent", "deploy", "libs/daemon", "libs/keelson-api", "libs/keelson-host"),
+            *("libs/local-volumes", "libs/volume-backup", "libs/volume-planning"),
+        ),
     ),
     "differential": Part(
         DIFFERENTIAL,

@@ -61,6 +61,30 @@ fn moved_database_loses_no_commit_when_participants_are_killed() {
     );
 }
 
+#[test]
+fn volume_is_moved_by_an_object() {
+    let scenario = Scenario::start();
+    scenario.kubectl("-n moves exec db-0 -c shell -- sh -c 'echo kept > /dev/disk'");
+    scenario.kubectl(BUDGET);
+    scenario.apply_move("nowhere", "node-9");
+    scenario.wait_for_object("nowhere", "Failed");
+    scenario.wait_for_object("nowhere", "node node-9 not found");
+    scenario.apply_move("cancelled", scenario.target);
+    scenario.wait_for_object("cancelled", "cannot be evicted yet");
+    scenario.kubectl(r#"patch -n moves volumemove cancelled --type=merge -p '{"spec":{"cancel":true}}'"#);
+    scenario.wait_for_object("cancelled", "Canceled");
+
+    eprintln!("--- a second object follows a move whose own is deleted");
+    scenario.apply_move("deleted", scenario.target);
+    scenario.wait_for_object("deleted", "cannot be evicted yet");
+    scenario.kubectl("delete -n moves volumemove deleted");
+    scenario.apply_move("follower", scenario.target);
+    scenario.wait_for_object("follower", "cannot be evicted yet");
+    scenario.kubectl("delete -n moves poddisruptionbudget db");
+    scenario.wait_for_object("follower", "Succeeded");
+    scenario.assert_moved();
+}
+
 impl Scenario {
     fn start() -> Self {
         let cluster = Cluster::start(2, 1);
@@ -92,6 +116,22 @@ impl Scenario {
     fn start_move(&self) -> RunningCommand {
         let mut command = self.cluster.volume_command(&["move", CLAIM, "--to", self.target]);
         RunningCommand(command.stdout(Stdio::inherit()).spawn().expect("start keelson"))
+    }
+
+    fn apply_move(&self, name: &str, node: &str) {
+        let spec = json!({"claimName": "data-db-0", "nodeName": node});
+        let object =
+            json!({"apiVersion": "keelson.dev/v1", "kind": "VolumeMove", "metadata": {"name": name}, "spec": spec});
+        let kubectl = self.cluster.kubectl();
+        kubectl.run_with("apply -n moves --validate=false -f -", &object.to_string());
+    }
+
+    /// Waits until the VolumeMove's columns have the text.
+    fn wait_for_object(&self, name: &str, text: &str) {
+        poll(&format!("{text} in the VolumeMove {name}"), || {
+            let row = self.kubectl(&format!("get -n moves volumemove {name} -o wide"));
+            row.contains(text).then_some(()).ok_or(row)
+        });
     }
 
     fn volumes(&self) -> Vec<Value> {

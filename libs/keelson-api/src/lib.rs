@@ -10,6 +10,7 @@ pub mod node_agent;
 pub mod node_operation;
 mod schema;
 pub mod volume_backup;
+pub mod volume_move;
 pub mod volume_operation;
 
 pub use conditions::{Condition, ConditionStatus, Conditions, Time};
@@ -24,6 +25,7 @@ pub fn definitions() -> Vec<Value> {
         node_agent::definition(),
         node_operation::definition(),
         volume_backup::definition(),
+        volume_move::definition(),
     ]
 }
 

@@ -4,7 +4,8 @@
 //! reports. A request has an ID that derives from the object, so a restarted controller recognizes its own. The objects
 //! have no finalizer, because a release without this controller would never remove it.
 
-pub(crate) mod backup;
+mod backup;
+mod moves;
 mod state;
 #[cfg(test)]
 mod testing;

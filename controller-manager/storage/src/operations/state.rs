@@ -15,6 +15,7 @@ pub(super) enum State {
     Succeeded(String),
     /// Only pending while the object is new and has not started.
     Failed(&'static str, String),
+    Canceled(String),
 }
 
 impl State {
@@ -26,6 +27,7 @@ impl State {
         match self {
             Self::Running(reason, ..) | Self::Blocked(reason, _) | Self::Failed(reason, _) => reason,
             Self::Succeeded(_) => "Succeeded",
+            Self::Canceled(_) => "Canceled",
         }
     }
 
@@ -36,6 +38,7 @@ impl State {
             Self::Succeeded(message) => (Phase::Succeeded, message),
             Self::Failed(_, message) if is_new => (Phase::Pending, message),
             Self::Failed(_, message) => (Phase::Failed, message),
+            Self::Canceled(message) => (Phase::Canceled, message),
         };
         summary.phase = Some(phase);
         summary.message.clone_from(message);

@@ -1,7 +1,7 @@
-//! Directs the moves of local volumes that `keelson volume move` requests. See [`local_volumes::moves`].
+//! Directs the moves of local volumes that VolumeMoves start. See [`local_volumes::moves`].
 
 mod eviction;
-mod objects;
+pub(crate) mod objects;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -14,11 +14,13 @@ use api::core::v1::{PersistentVolume, Pod};
 use api::{Object as _, ObjectKey};
 use client::{Client, DeleteParams};
 use controller::{Action, Error};
+use keelson_api::volume_move::VolumeMoveSpec;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::moves::{MoveOrder, MoveRequest};
 use parking_lot::Mutex;
 
 use self::plan::{MoveChange, ObservedMove};
+use crate::operations;
 use kube_controller_manager_shared::cached_pod::CachedPod;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup, NODE};
 
@@ -26,6 +28,7 @@ use kube_controller_manager_shared::setup::{Caches, ControllerSetup, NODE};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub fn start(setup: &mut ControllerSetup) {
+    operations::start::<VolumeMoveSpec>(setup, "volume_move_objects", "volume-move-controller");
     // The name of a key is the ID of a move.
     let queue = setup.queue::<ObjectKey>("volume_moves");
     let waking = queue.clone();

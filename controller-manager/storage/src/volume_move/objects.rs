@@ -10,7 +10,7 @@ use local_volumes::{JsonAnnotation, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 
 use crate::persistent_volume::local_provisioner::node_affinity;
 
-pub(super) fn annotate<T: JsonAnnotation>(volume: &mut PersistentVolume, value: &T) {
+pub(crate) fn annotate<T: JsonAnnotation>(volume: &mut PersistentVolume, value: &T) {
     let annotations = volume.metadata.annotations.get_or_insert_default();
     annotations.insert(T::KEY.to_owned(), value.to_text());
 }

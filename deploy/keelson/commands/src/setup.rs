@@ -14,9 +14,7 @@ use keelson_host::node::node_list::NodeList;
 use keelson_host::node::node_list::{sync_node_list, sync_node_list_or_warn};
 use keelson_host::node::token_join::JoiningNode;
 use keelson_host::node::units::PausedUnit;
-use keelson_host::node::{
-    CLUSTER_DIR, agent, bootstrap, files, gateway, install, node_volumes, overlap, preflight, renewal, units,
-};
+use keelson_host::node::{CLUSTER_DIR, agent, bootstrap, files, gateway, install, overlap, preflight, renewal, units};
 use keelson_host::pki::node_name;
 use keelson_host::system::block_on;
 use keelson_host::system::output;
@@ -325,9 +323,15 @@ pub fn node(command: &NodeCommand) -> Result<()> {
             let api = node_list.api()?;
             let may_abandon = *abandon_volumes || *force;
             if let Some(target) = move_volumes_to {
-                block_on(node_volumes::move_away(&api, name, target, may_abandon, *dry_run))??;
+                block_on(crate::volume::node_removal::move_away(
+                    &api,
+                    name,
+                    target,
+                    may_abandon,
+                    *dry_run,
+                ))??;
             } else {
-                block_on(node_volumes::check_removal(&api, name, may_abandon))??;
+                block_on(crate::volume::node_removal::check_removal(&api, name, may_abandon))??;
             }
             if *dry_run {
                 return block_on(removal::ensure_known(&api, name))?;

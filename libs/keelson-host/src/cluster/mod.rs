@@ -26,5 +26,4 @@ pub mod token;
 pub mod token_secrets;
 mod transport;
 pub mod volume_backups;
-pub mod volume_move;
 pub mod workloads;

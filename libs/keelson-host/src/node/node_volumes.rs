@@ -1,102 +1,14 @@
-//! Names the volumes that a node takes with it when it leaves the cluster, and moves them away.
+//! Names the volumes whose data stays on a host that leaves the cluster.
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
-use diagnosis::volume_fits_node;
-use local_volumes::moves::MoveOrder;
-use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
-use serde_json::{Value, json};
+use anyhow::Result;
+use local_volumes::NODE_LABEL;
+use serde_json::Value;
 
-use crate::cluster::api::ApiClient;
-use crate::cluster::volume_move::{self, ClusterObjects, MoveOptions};
 use crate::system::{block_on, output};
 
 const VOLUMES_PATH: &str = "/api/v1/persistentvolumes";
-const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
-
-/// Prints the volumes that only this node can use. If there are any, fails unless they `may_be_abandoned`.
-pub async fn check_removal(api: &ApiClient, name: &str, may_be_abandoned: bool) -> Result<()> {
-    let tied = list_tied(api, name).await?;
-    check_abandoned(name, &tied, may_be_abandoned, "add --move-volumes-to NODE")
-}
-
-/// Moves the node's volumes to `target`. Fails before the first move if one is refused, or if other volumes would be
-/// left that may not be abandoned.
-pub async fn move_away(api: &ApiClient, name: &str, target: &str, may_abandon: bool, is_dry_run: bool) -> Result<()> {
-    ensure!(name != target, "--move-volumes-to must name another node");
-    let tied = list_tied(api, name).await?;
-    let objects = ClusterObjects::read(api).await?;
-    let mut movable = Vec::new();
-    let mut others = Vec::new();
-    for volume in &tied {
-        let volume_name = volume["metadata"]["name"].as_str().unwrap_or_default();
-        match objects.volume(volume_name) {
-            // The drain deletes it with its pod.
-            Some(found) if objects.is_ephemeral(found) => {}
-            Some(found) if volume_move::is_movable(found) => movable.push(volume_name),
-            _ => others.push(volume.clone()),
-        }
-    }
-    check_abandoned(
-        name,
-        &others,
-        may_abandon,
-        "they cannot be moved: copy their data and then delete them",
-    )?;
-    // `keelson apply` checks a removal before it joins the new nodes.
-    if is_dry_run && objects.node(target).is_none() {
-        let count = movable.len();
-        output::line(format_args!(
-            "{count} volume(s) would move to {target}, which is not a node yet"
-        ));
-        return Ok(());
-    }
-    let options = MoveOptions {
-        target,
-        evicts_bare_pods: true,
-    };
-    for next in volume_move::plan(&objects, &movable, options)? {
-        output::line(&next);
-        if !is_dry_run {
-            let request = volume_move::start(api, &next).await?;
-            volume_move::follow(api, &request).await?;
-        }
-    }
-    // A pod may have got a new volume on the node meanwhile.
-    let mut left = list_tied(api, name).await?;
-    left.retain(|volume| {
-        !tied
-            .iter()
-            .any(|other| other["metadata"]["name"] == volume["metadata"]["name"])
-    });
-    check_abandoned(name, &left, may_abandon, "run this command again")
-}
-
-async fn list_tied(api: &ApiClient, name: &str) -> Result<Vec<Value>> {
-    let mut volumes = api.list(VOLUMES_PATH, "").await?;
-    volumes.retain(|volume| MoveOrder::from_object(volume).is_none());
-    let nodes = api.list("/api/v1/nodes", "").await?;
-    Ok(tied_to(name, &volumes, &nodes).into_iter().cloned().collect())
-}
-
-fn check_abandoned(name: &str, tied: &[Value], may_be_abandoned: bool, remedy: &str) -> Result<()> {
-    if tied.is_empty() {
-        return Ok(());
-    }
-    output::line(format_args!(
-        "only {name} has these volumes; without it, their pods cannot start:"
-    ));
-    for volume in tied {
-        output::line(format_args!("  {}", describe(volume)));
-    }
-    ensure!(
-        may_be_abandoned,
-        "{name} has {} volume(s); {remedy}, or add --abandon-volumes",
-        tied.len()
-    );
-    Ok(())
-}
 
 /// Prints this host's volumes: those that the cluster knows, and whatever else is in `directory`.
 pub fn print_local(name: Option<&str>, directory: &Path) {
@@ -147,42 +59,7 @@ pub(super) fn list_own(name: &str) -> Result<Vec<Value>> {
     Ok(volumes)
 }
 
-/// The volumes that have been claimed, and that only this node can use.
-fn tied_to<'a>(name: &str, volumes: &'a [Value], nodes: &[Value]) -> Vec<&'a Value> {
-    let (own, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node["metadata"]["name"] == name);
-    // The Node may have been deleted with kubectl.
-    let assumed = json!({"metadata": {"name": name}});
-    let node = own.first().copied().unwrap_or(&assumed);
-    // A kubelet can set its hostname label to any value, and two hosts can have the same one.
-    let hostnames = [&node["metadata"]["name"], &node["metadata"]["labels"][HOSTNAME_LABEL]];
-    let own = [node.clone(), with_name_as_hostname(node)];
-    let others = Vec::from_iter(others.into_iter().map(|other| {
-        if hostnames.contains(&&other["metadata"]["labels"][HOSTNAME_LABEL]) {
-            with_name_as_hostname(other)
-        } else {
-            other.clone()
-        }
-    }));
-    let is_tied = |volume: &&Value| {
-        let metadata = &volume["metadata"];
-        let fits = |node: &Value| volume_fits_node(volume, node);
-        match metadata["labels"][NODE_LABEL].as_str() {
-            // No node can write this label.
-            Some(holder) if metadata["annotations"][PROVISIONED_BY] == PROVISIONER => holder == name,
-            _ => own.iter().any(fits) && !others.iter().any(fits),
-        }
-    };
-    let claimed = volumes.iter().filter(|volume| volume["spec"]["claimRef"].is_object());
-    claimed.filter(is_tied).collect()
-}
-
-fn with_name_as_hostname(node: &Value) -> Value {
-    let mut node = node.clone();
-    node["metadata"]["labels"][HOSTNAME_LABEL] = node["metadata"]["name"].clone();
-    node
-}
-
-fn describe(volume: &Value) -> String {
+pub fn describe(volume: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
     let spec = &volume["spec"];
     let location = match spec["local"]["path"].as_str() {
@@ -203,45 +80,9 @@ fn describe(volume: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
-
-    #[test]
-    fn volume_is_tied_to_the_last_node_that_can_use_it() {
-        let nodes =
-            ["one", "two"].map(|name| json!({"metadata": {"name": name, "labels": {"disk": name, "zone": "a"}}}));
-        for (name, key, value, expected) in [
-            ("one", "disk", "one", 1),
-            ("one", "disk", "two", 0),
-            ("one", "zone", "a", 0),
-            ("deleted", "kubernetes.io/hostname", "deleted", 1),
-        ] {
-            let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]});
-            let affinity = json!({"required": {"nodeSelectorTerms": [term]}});
-            let volumes = [
-                json!({"spec": {"claimRef": {}, "nodeAffinity": affinity}}),
-                json!({"spec": {"nodeAffinity": affinity}}),
-                json!({"spec": {"claimRef": {}}}),
-            ];
-            assert_eq!(tied_to(name, &volumes, &nodes).len(), expected, "{key}={value}");
-        }
-    }
-
-    #[test]
-    fn hostname_label_of_a_node_hides_no_volume() {
-        let term = json!({"matchExpressions": [{"key": HOSTNAME_LABEL, "operator": "In", "values": ["two"]}]});
-        let spec = json!({"claimRef": {}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
-        let built_in = |node: &str| json!({"metadata": {"labels": {NODE_LABEL: node}, "annotations": {PROVISIONED_BY: PROVISIONER}}, "spec": spec});
-        let volumes = [built_in("two"), built_in("one"), json!({"spec": spec})];
-        for hostnames in [["one", "two"], ["two", "two"], ["one", "other"]] {
-            let node = |(name, hostname)| json!({"metadata": {"name": name, "labels": {HOSTNAME_LABEL: hostname}}});
-            let nodes = Vec::from_iter(["one", "two"].into_iter().zip(hostnames).map(node));
-            assert_eq!(
-                tied_to("two", &volumes, &nodes),
-                [&volumes[0], &volumes[2]],
-                "{hostnames:?}"
-            );
-        }
-    }
 
     #[test]
     fn removed_node_lists_its_directories_and_says_what_it_cannot_know() {

@@ -5,6 +5,8 @@ mod claims;
 mod format;
 pub(super) mod list;
 pub(crate) mod maintenance;
+mod moves;
+pub(crate) mod node_removal;
 mod operation;
 mod relocate;
 mod repositories;

@@ -1,12 +1,13 @@
 //! `keelson volume move`.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use api::{Object as _, ObjectKey};
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::volume_move::{self, ClusterObjects, MoveOptions};
 use keelson_host::system::{block_on, output};
+use volume_planning::moves::{ClusterObjects, MoveOptions, plan};
 
 use super::claims::ClaimName;
+use super::moves;
 
 #[derive(clap::Args)]
 pub struct MoveArguments {
@@ -32,7 +33,8 @@ pub struct MoveArguments {
 
 pub(super) fn run(api: &ApiClient, arguments: &MoveArguments) -> Result<()> {
     block_on(async {
-        let objects = ClusterObjects::read(api).await?;
+        let objects = moves::read_objects(api).await?;
+        let mut claims = Vec::new();
         let mut volumes = Vec::new();
         for claim in &arguments.claims {
             let ClaimName { namespace, name } = ClaimName::parse(claim, &api.namespace)?;
@@ -41,15 +43,16 @@ pub(super) fn run(api: &ApiClient, arguments: &MoveArguments) -> Result<()> {
                 format!("PersistentVolumeClaim {key} does not exist or has no volume; see `kubectl get pvc -A`")
             })?;
             volumes.push(volume.name());
+            claims.push(key);
         }
         let Some(target) = &arguments.to else {
-            return volume_move::cancel(api, &objects, &volumes).await;
+            return cancel(api, &objects, &claims, &volumes).await;
         };
         let options = MoveOptions {
             target,
             evicts_bare_pods: arguments.force,
         };
-        let planned = volume_move::plan(&objects, &volumes, options)?;
+        let planned = plan(&objects, &volumes, options)?;
         if planned.is_empty() {
             output::line(format_args!("already on {target}"));
         }
@@ -58,11 +61,29 @@ pub(super) fn run(api: &ApiClient, arguments: &MoveArguments) -> Result<()> {
             if arguments.dry_run {
                 continue;
             }
-            let request = volume_move::start(api, next).await?;
+            let started = moves::start(api, next, arguments.force).await?;
             if !arguments.no_wait {
-                volume_move::follow(api, &request).await?;
+                moves::follow(api, started).await?;
             }
         }
         Ok(())
     })?
+}
+
+async fn cancel(api: &ApiClient, objects: &ClusterObjects, claims: &[ObjectKey], volumes: &[&str]) -> Result<()> {
+    let mut running = Vec::from_iter(volumes.iter().filter_map(|name| objects.running_move(name)));
+    running.sort_by(|one, other| one.request.id.cmp(&other.request.id));
+    running.dedup_by(|one, other| one.request.id == other.request.id);
+    let mut was_any = !running.is_empty();
+    for claim in claims {
+        while let Some(unstarted) = moves::find_unstarted(api, claim).await? {
+            moves::cancel(api, unstarted).await?;
+            was_any = true;
+        }
+    }
+    ensure!(was_any, "no move is running for these claims");
+    for next in &running {
+        moves::cancel(api, moves::start(api, next, false).await?).await?;
+    }
+    Ok(())
 }

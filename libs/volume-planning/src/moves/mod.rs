@@ -1,16 +1,30 @@
 //! Finds the volumes that must move together, and refuses a move that could not finish.
 
+mod placement;
+#[cfg(test)]
+mod tests;
+
 use std::fmt;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api::core::v1::{Node, PersistentVolume, Pod};
 use api::labels::Selector;
+use api::policy::v1::PodDisruptionBudget;
 use api::{Object as _, ObjectKey};
 use local_volumes::moves::{MoveRequest, SUPPORTED};
 use local_volumes::restore::RestoreRequest;
 use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 
-use super::{ClusterObjects, placement};
+/// What decides whether volumes can move.
+#[derive(Default)]
+pub struct ClusterObjects {
+    pub volumes: Vec<Arc<PersistentVolume>>,
+    pub nodes: Vec<Arc<Node>>,
+    /// Those that have not finished: at least those of the claims' namespaces and of the target.
+    pub pods: Vec<Pod>,
+    pub budgets: Vec<Arc<PodDisruptionBudget>>,
+}
 
 #[derive(Clone, Copy)]
 pub struct MoveOptions<'a> {
@@ -21,13 +35,13 @@ pub struct MoveOptions<'a> {
 #[derive(Debug)]
 pub struct PlannedMove {
     /// Has an ID if the move is already running.
-    pub(super) request: MoveRequest,
-    claims: Vec<String>,
+    pub request: MoveRequest,
+    pub claims: Vec<ObjectKey>,
     pods: Vec<String>,
 }
 
 impl PlannedMove {
-    pub(super) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         !self.request.id.is_empty()
     }
 }
@@ -36,7 +50,8 @@ impl fmt::Display for PlannedMove {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let MoveRequest { source, target, .. } = &self.request;
         let verb = if self.is_running() { "already moving" } else { "moving" };
-        write!(formatter, "{verb} {} from {source} to {target}", self.claims.join(", "))?;
+        let claims = Vec::from_iter(self.claims.iter().map(ToString::to_string));
+        write!(formatter, "{verb} {} from {source} to {target}", claims.join(", "))?;
         if !self.pods.is_empty() {
             write!(formatter, "; this evicts {}", self.pods.join(", "))?;
         }
@@ -45,13 +60,13 @@ impl fmt::Display for PlannedMove {
 }
 
 /// The claim that the volume is bound to.
-pub(super) fn claim_of(volume: &PersistentVolume) -> Option<ObjectKey> {
+fn claim_of(volume: &PersistentVolume) -> Option<ObjectKey> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
     let is_bound = volume.status.as_ref()?.phase.as_deref() == Some("Bound");
     is_bound.then_some(ObjectKey::new(claim.namespace.as_deref()?, claim.name.as_deref()?))
 }
 
-pub(super) fn node_of(volume: &PersistentVolume) -> Option<&str> {
+fn node_of(volume: &PersistentVolume) -> Option<&str> {
     volume
         .annotations()
         .get(PROVISIONED_BY)
@@ -100,32 +115,37 @@ pub fn plan(objects: &ClusterObjects, volumes: &[&str], options: MoveOptions<'_>
 }
 
 impl ClusterObjects {
-    pub(crate) fn volume(&self, name: &str) -> Option<&PersistentVolume> {
-        self.volumes.iter().find(|volume| volume.name() == name)
+    pub fn volume(&self, name: &str) -> Option<&PersistentVolume> {
+        self.volumes
+            .iter()
+            .find(|volume| volume.name() == name)
+            .map(Arc::as_ref)
     }
 
     pub fn volume_of(&self, claim: &ObjectKey) -> Option<&PersistentVolume> {
         self.volumes
             .iter()
             .find(|volume| claim_of(volume).as_ref() == Some(claim))
+            .map(Arc::as_ref)
     }
 
-    pub(crate) fn node(&self, name: &str) -> Option<&Node> {
-        self.nodes.iter().find(|node| node.name() == name)
+    pub fn node(&self, name: &str) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.name() == name).map(Arc::as_ref)
     }
 
     /// Whether the volume is a pod's ephemeral one, which is deleted with the pod.
-    pub(crate) fn is_ephemeral(&self, volume: &PersistentVolume) -> bool {
+    pub fn is_ephemeral(&self, volume: &PersistentVolume) -> bool {
         claim_of(volume).is_some_and(|claim| self.pods.iter().any(|pod| has_ephemeral_claim(pod, &claim)))
     }
 
     /// The volume may not have the request yet.
-    pub(super) fn running_move(&self, volume: &str) -> Option<MoveRequest> {
+    pub fn running_move(&self, volume: &str) -> Option<PlannedMove> {
         let mut requests = self
             .volumes
             .iter()
             .filter_map(|it| MoveRequest::from_annotations(it.annotations()));
-        requests.find(|request| request.volumes.iter().any(|name| name == volume))
+        let request = requests.find(|request| request.volumes.iter().any(|name| name == volume))?;
+        Some(self.describe(request, &[]))
     }
 
     fn plan_one<'a>(
@@ -135,13 +155,13 @@ impl ClusterObjects {
         arriving: &mut Vec<&'a Pod>,
     ) -> Result<Option<PlannedMove>> {
         let source = node_of(volume).with_context(|| format!("only volumes of {PROVISIONER} can be moved"))?;
-        if let Some(request) = self.running_move(volume.name()) {
+        if let Some(running) = self.running_move(volume.name()) {
+            let target = &running.request.target;
             ensure!(
-                request.target == options.target,
-                "it is being moved to {}; wait, or add --cancel",
-                request.target
+                target == options.target,
+                "it is being moved to {target}; wait, or cancel that move"
             );
-            return Ok(Some(self.describe(request, &[])));
+            return Ok(Some(running));
         }
         if source == options.target {
             return Ok(None);
@@ -183,7 +203,7 @@ impl ClusterObjects {
             format!("pod {}{remark}", pod.name())
         };
         PlannedMove {
-            claims: claims.map(|claim| claim.to_string()).collect(),
+            claims: claims.collect(),
             pods: pods.iter().map(describe_pod).collect(),
             request,
         }
@@ -251,7 +271,7 @@ impl ClusterObjects {
     ) -> Result<()> {
         ensure!(
             options.evicts_bare_pods || pod.controller().is_some(),
-            "it has no controller and would not be replaced; add --force, and create it again afterwards"
+            "it has no controller and would not be replaced; add --force or spec.evictUnmanagedPods, and create it again afterwards"
         );
         for claim in claims_of(pod) {
             let can_follow = self.volume_of(&claim).is_none_or(|volume| {

@@ -1,6 +1,6 @@
-use local_volumes::moves::{MovePhase, MoveStatus, SUPPORTED};
-use local_volumes::{NODE_LABEL, PROVISIONED_BY, PROVISIONER, Progress};
-use serde_json::Value;
+use api::Object;
+use local_volumes::MOVE;
+use serde_json::{Value, json};
 
 use super::*;
 
@@ -51,13 +51,13 @@ fn pod(name: &str, node: &str, claims: &[&str]) -> Value {
 
 /// On `n1`, the pod `db` uses the claims `a` and `b`, and `dump` uses `b` and `c`. `patch` changes one object.
 fn cluster(object: &str, patch: &Value) -> ClusterObjects {
-    fn decode<K: Object>(values: &[Value], object: &str, patch: &Value) -> Vec<K> {
+    fn decode<K: Object>(values: &[Value], object: &str, patch: &Value) -> Vec<Arc<K>> {
         let decode = |value: &Value| {
             let mut value = value.clone();
             if value["metadata"]["name"] == object {
                 api::patch::merge_patch(&mut value, patch);
             }
-            K::from_value(value).unwrap()
+            Arc::new(K::from_value(value).unwrap())
         };
         values.iter().map(decode).collect()
     }
@@ -74,7 +74,10 @@ fn cluster(object: &str, patch: &Value) -> ClusterObjects {
     ClusterObjects {
         volumes: decode(&["a", "b", "c", "d"].map(volume), object, patch),
         nodes: decode(&["n1", "n2"].map(node), object, patch),
-        pods: decode(&pods, object, patch),
+        pods: decode(&pods, object, patch)
+            .into_iter()
+            .map(Arc::unwrap_or_clone)
+            .collect(),
         budgets: decode(&[budget], object, patch),
     }
 }
@@ -152,37 +155,4 @@ fn move_that_cannot_finish_is_refused() {
         let error = plan(&cluster(object, &patch), &["pvc-a"], TO_N2).unwrap_err();
         assert!(format!("{error:#}").contains(expected), "{expected}: {error:#}");
     }
-}
-
-#[test]
-fn status_is_described_without_a_nodes_control_characters() {
-    let copying = MoveStatus {
-        progress: Some(Progress {
-            done_bytes: 1 << 20,
-            total_bytes: 4 << 20,
-        }),
-        ..MoveStatus::default()
-    };
-    let failing = MoveStatus {
-        error: Some("full\x1b[2J".into()),
-        ..MoveStatus::default()
-    };
-    for (statuses, expected) in [
-        (vec![], "copying"),
-        (vec![copying.clone(), copying.clone()], "copying: 2 of 8 MiB"),
-        (vec![copying, failing], "waiting: full[2J"),
-    ] {
-        let (step, detail) = follow::describe(MovePhase::Copying, &statuses);
-        assert_eq!(step + &detail, expected);
-    }
-}
-
-#[test]
-fn data_that_was_set_aside_is_not_called_old_or_deletable() {
-    let message = super::follow::describe_set_aside("gamma", "/v/pvc-1.replaced-a");
-    assert!(
-        message.contains("/v/pvc-1.replaced-a") && message.contains("only copy"),
-        "{message}"
-    );
-    assert!(!message.contains("older") && !message.contains("delete"), "{message}");
 }

@@ -41,10 +41,13 @@ pub(super) fn check(objects: &ClusterObjects, pod: &Pod, target: &Node, arriving
         };
         let Some(node) = node else { continue };
         if repels(pod, other, target, node) || repels(other, pod, target, node) {
-            bail!(
-                "pod anti-affinity keeps it away from {}; choose another node",
-                other.key()
-            );
+            // The message is read in the pod's namespace.
+            let name = if other.namespace() == pod.namespace() {
+                other.key().to_string()
+            } else {
+                "a pod of another namespace".to_owned()
+            };
+            bail!("pod anti-affinity keeps it away from {name}; choose another node");
         }
         if node.name() == target.name() {
             neighbors.extend(&other.spec);
