@@ -54,6 +54,7 @@ pub(crate) mod testing;
 mod toleration_restriction;
 mod tolerations;
 mod topology_labels;
+mod volume_restores;
 pub mod webhook;
 
 pub use claim_status::ENFORCE_DRA_AUTHORIZATION;
@@ -247,6 +248,7 @@ impl AdmissionChain {
             Box::new(claim_status::ClaimStatusAuthorization),
         ));
         plugins.push(("PodCertificateSigning", Box::new(certificates::PodCertificateSigning)));
+        plugins.push(("VolumeRestoreSource", Box::new(volume_restores::VolumeRestoreSource)));
         let links = plugins.into_iter().map(|(name, plugin)| EnabledPlugin {
             plugin,
             clock: metrics.plugin(name),

@@ -207,6 +207,66 @@ fn newest_data_is_restored() {
 fn objects_are_carried_out_without_the_command() {
     let fixture = &Fixture::start();
     backup_objects(fixture);
+    restore_objects(fixture);
+    restore_source_needs_permission(fixture);
+}
+
+fn restore_objects(fixture: &Fixture) {
+    let source = json!({"volumeBackupName": "first"});
+    let overwrite = |not_after: &str| json!({"claimName": DATA, "source": source, "overwrite": {"notAfter": not_after, "deleteData": true}});
+    fixture.in_pod("echo second > /data/file");
+    fixture.apply(
+        "VolumeRestore",
+        "unconfirmed",
+        &json!({"claimName": DATA, "source": source}),
+    );
+    fixture.apply("VolumeRestore", "old", &overwrite("2020-01-01T00:00:00Z"));
+    fixture.apply("VolumeRestore", "copy", &json!({"claimName": "copy", "source": source}));
+    fixture.wait_for_phase("volumerestore/copy", "Succeeded");
+    assert_eq!(shell(&fixture.path_of("copy"), "cat file"), "first\n");
+    for name in ["unconfirmed", "old"] {
+        fixture.wait_for_phase(&format!("volumerestore/{name}"), "Failed");
+    }
+    assert_eq!(fixture.in_pod("cat /data/file"), "second\n");
+    let change = r#"patch volumerestore old --type=merge -p '{"spec":{"overwrite":null}}'"#;
+    assert_ne!(fixture.cluster.kubectl().call(change).code, 0);
+
+    eprintln!("--- kube-controller-manager is killed during a restore in place");
+    let confirmed = overwrite(shell(Path::new("/"), "date -u -d 1hour +%FT%TZ").trim());
+    fixture.apply("VolumeRestore", "in-place", &confirmed);
+    fixture.cluster.kill("node-1", "kube-controller-manager");
+    fixture.cluster.keelson(&["up"]);
+    fixture.wait_for_phase("volumerestore/in-place", "Succeeded");
+    fixture.wait_for_pod("node-1");
+    assert_eq!(fixture.in_pod("cat /data/file; echo third > /data/file"), "first\n");
+
+    eprintln!("--- the manifest is applied again");
+    fixture.kubectl("delete volumerestore in-place");
+    fixture.apply("VolumeRestore", "in-place", &confirmed);
+    fixture.wait_for_phase("volumerestore/in-place", "Succeeded");
+    assert_eq!(fixture.in_pod("cat /data/file"), "third\n");
+}
+
+fn restore_source_needs_permission(fixture: &Fixture) {
+    fixture.kubectl("create role restorer --verb=create --resource=volumerestores.keelson.dev");
+    fixture.kubectl("create rolebinding restorer --role=restorer --user=tenant");
+    let report: Value = serde_json::from_str(&fixture.volume(&format!("backups {DATA} -o json"))).expect("JSON");
+    let any = &report["backups"][0]["source"];
+    let own = &json!({"volumeBackupName": "first"});
+    let manifest = fixture.backups.path().join("manifest.json");
+    let create = |flags: &str, source: &Value| {
+        let spec = json!({"claimName": "other", "source": source});
+        let object = json!({"apiVersion": "keelson.dev/v1", "kind": "VolumeRestore", "metadata": {"name": "other"}, "spec": spec});
+        fs::write(&manifest, object.to_string()).expect("write the manifest");
+        let line = format!(
+            "create {flags} --dry-run=server --validate=false -f {}",
+            manifest.display()
+        );
+        fixture.cluster.kubectl().call(&line).code
+    };
+    eventually("the role applies", || create("--as=tenant", own) == 0);
+    assert_ne!(create("--as=tenant", any), 0);
+    assert_eq!(create("", any), 0);
 }
 
 fn backup_objects(fixture: &Fixture) {

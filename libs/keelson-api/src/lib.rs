@@ -12,6 +12,7 @@ mod schema;
 pub mod volume_backup;
 pub mod volume_move;
 pub mod volume_operation;
+pub mod volume_restore;
 
 pub use conditions::{Condition, ConditionStatus, Conditions, Time};
 use serde_json::Value;
@@ -26,6 +27,7 @@ pub fn definitions() -> Vec<Value> {
         node_operation::definition(),
         volume_backup::definition(),
         volume_move::definition(),
+        volume_restore::definition(),
     ]
 }
 

@@ -3,3 +3,4 @@
 //! kube-controller-manager acts on the result. The `keelson` command shows it beforehand, so the two must agree.
 
 pub mod moves;
+pub mod restore;

@@ -6,6 +6,7 @@
 
 mod backup;
 mod moves;
+mod restore;
 mod state;
 #[cfg(test)]
 mod testing;
@@ -13,7 +14,7 @@ mod testing;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::core::v1::PersistentVolume;
+use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use api::{Object as _, ObjectKey};
 use client::{Cache, Client, DeleteParams, EventRecorder, EventType, ListParams, TypedObject};
 use controller::{Action, Error};
@@ -21,6 +22,7 @@ use jiff::{SignedDuration, Timestamp};
 use keelson_api::volume_operation::{Phase, Summary, VolumeOperation};
 
 use crate::persistent_volume::copy;
+use kube_controller_manager_shared::cached_pod::CachedPod;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup, SharedInformer};
 use state::State;
 
@@ -56,6 +58,12 @@ pub(crate) struct Plan<S> {
 enum Change {
     /// Fails if the volume has changed since it was read.
     UpdateVolume(Box<PersistentVolume>),
+    CreateVolume(Box<PersistentVolume>),
+    CreateClaim(Box<PersistentVolumeClaim>),
+    DeletePod {
+        pod: Arc<CachedPod>,
+        is_forced: bool,
+    },
 }
 
 pub(crate) fn start<K: Operation>(setup: &mut ControllerSetup, name: &'static str, component: &str) {
@@ -189,8 +197,30 @@ impl<K: Operation> OperationController<K> {
     }
 
     async fn apply(&self, change: Change) -> client::Result<()> {
+        let volumes = self.client.api::<PersistentVolume>();
         match change {
-            Change::UpdateVolume(volume) => self.client.api::<PersistentVolume>().update(&volume).await.map(drop),
+            Change::UpdateVolume(volume) => volumes.update(&volume).await.map(drop),
+            Change::CreateVolume(volume) => volumes.create(&volume).await.map(drop),
+            Change::CreateClaim(claim) => match self.client.api::<PersistentVolumeClaim>().create(&claim).await {
+                // The next plan sees whose it is.
+                Err(error) if error.is_already_exists() => Ok(()),
+                created => created.map(drop),
+            },
+            Change::DeletePod { pod, is_forced } => {
+                let params = DeleteParams {
+                    grace_period_seconds: is_forced.then_some(0),
+                    ..DeleteParams::default().uid(pod.uid())
+                };
+                match self
+                    .client
+                    .api::<Pod>()
+                    .delete(pod.namespace(), pod.name(), &params)
+                    .await
+                {
+                    Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
+                    deleted => deleted,
+                }
+            }
         }
     }
 

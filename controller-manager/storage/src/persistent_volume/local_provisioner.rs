@@ -26,7 +26,7 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 const KEELSON_VERSION_MARKER: &str = "keelson";
 /// Set on a node whose kubelet records in the PVC that it created a volume. On a volume, it tells the kubelet that no
 /// such record means no data yet.
-pub(super) const TRACKS_CREATION_ANNOTATION: &str = "keelson.dev/tracks-volume-creation";
+pub(crate) const TRACKS_CREATION_ANNOTATION: &str = "keelson.dev/tracks-volume-creation";
 
 /// A volume on `node`, pre-bound to the PVC.
 ///
@@ -51,7 +51,7 @@ pub(crate) fn volume(
     named_volume(format!("pvc-{}", claim.uid()), claim, class, node)
 }
 
-pub(super) fn named_volume(
+pub(crate) fn named_volume(
     name: String,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,

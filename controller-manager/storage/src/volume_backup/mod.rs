@@ -14,6 +14,7 @@ use client::{Client, DeleteParams, Event, EventRecorder, EventType};
 use controller::{Action, Error, Queue};
 use jiff::Timestamp;
 use keelson_api::volume_backup::VolumeBackupSpec;
+use keelson_api::volume_restore::VolumeRestoreSpec;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::BackupPolicy;
 use local_volumes::restore::{ORIGIN_ANNOTATION, RestoreRequest};
@@ -32,6 +33,7 @@ const COMPONENT: &str = "volume-backup-controller";
 
 pub fn start(setup: &mut ControllerSetup) {
     operations::start::<VolumeBackupSpec>(setup, "volume_backup_objects", COMPONENT);
+    operations::start::<VolumeRestoreSpec>(setup, "volume_restore_objects", COMPONENT);
     let queue = setup.queue("volume_backup");
     let enqueue_all = all_nodes(&queue, setup.informers.persistent_volumes.lazy_cache());
 

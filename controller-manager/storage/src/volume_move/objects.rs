@@ -15,7 +15,7 @@ pub(crate) fn annotate<T: JsonAnnotation>(volume: &mut PersistentVolume, value: 
     annotations.insert(T::KEY.to_owned(), value.to_text());
 }
 
-pub(super) fn remove_annotation(volume: &mut PersistentVolume, key: &str) {
+pub(crate) fn remove_annotation(volume: &mut PersistentVolume, key: &str) {
     volume.metadata.annotations.get_or_insert_default().remove(key);
 }
 
@@ -97,7 +97,7 @@ pub(super) fn switched(
 }
 
 /// Returns the previous location.
-pub(super) fn relocate(volume: &mut PersistentVolume, node: &str, location: &VolumeLocation) -> VolumeLocation {
+pub(crate) fn relocate(volume: &mut PersistentVolume, node: &str, location: &VolumeLocation) -> VolumeLocation {
     let labels = volume.metadata.labels.get_or_insert_default();
     labels.insert(NODE_LABEL.to_owned(), node.to_owned());
     let spec = volume.spec.get_or_insert_default();

@@ -235,9 +235,8 @@ impl ClusterObjects {
     fn check_node(&self, name: &str) -> Result<&Node> {
         let node = self.node(name);
         let node = node.with_context(|| format!("node {name} not found; see `kubectl get nodes`"))?;
-        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         ensure!(
-            conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+            crate::restore::is_ready(node),
             "node {name} is not ready; see `keelson why node {name}`"
         );
         ensure!(

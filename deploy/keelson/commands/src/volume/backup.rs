@@ -119,6 +119,7 @@ fn list_points(repositories: &Repositories, volumes: &[LocalVolume], claim: &Cla
                 "bytes": point.volume.used_bytes,
                 "repository": repositories.url(&point.repository),
                 "isOfDeletedClaim": is_of_deleted_claim,
+                "source": {"backup": point.stored()},
             });
             report::push("backups", entry);
             continue;

@@ -3,8 +3,11 @@
 use std::fmt;
 
 use anyhow::{Context, Result, ensure};
+use api::Object as _;
+use api::core::v1::{PersistentVolume, Pod};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::workloads::claim_names;
+use local_volumes::restore::RestoreRequest;
 use local_volumes::{JsonAnnotation, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 use volume_backup::RepositoryPath;
@@ -41,7 +44,7 @@ impl ClaimName {
     }
 
     /// The pods that use the claim and have not terminated.
-    pub(super) async fn pods(&self, api: &ApiClient) -> Result<Vec<Value>> {
+    pub(super) async fn pods(&self, api: &ApiClient) -> Result<Vec<Pod>> {
         let mut pods = api
             .list(&format!("/api/v1/namespaces/{}/pods", self.namespace), "")
             .await?;
@@ -49,7 +52,7 @@ impl ClaimName {
             let has_terminated = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
             !has_terminated && claim_names(pod).contains(&self.name)
         });
-        Ok(pods)
+        Ok(pods.into_iter().map(Pod::from_value).collect::<Result<_, _>>()?)
     }
 }
 
@@ -62,7 +65,7 @@ impl fmt::Display for ClaimName {
 /// A PersistentVolume of the built-in provisioner that has a claim.
 #[derive(Clone, Debug)]
 pub(super) struct LocalVolume {
-    pub object: Value,
+    pub object: PersistentVolume,
     pub name: String,
     pub node: String,
     pub repository: RepositoryPath,
@@ -70,15 +73,16 @@ pub(super) struct LocalVolume {
 
 impl LocalVolume {
     pub(super) fn from_object(object: Value) -> Option<Self> {
-        let metadata = &object["metadata"];
-        if metadata["annotations"][PROVISIONED_BY] != PROVISIONER {
-            return None;
-        }
-        let claim = |field: &str| object["spec"]["claimRef"][field].as_str();
+        let object = PersistentVolume::from_value(object).ok()?;
+        object
+            .annotations()
+            .get(PROVISIONED_BY)
+            .filter(|by| *by == PROVISIONER)?;
+        let claim = object.spec.as_ref()?.claim_ref.as_ref()?;
         Some(Self {
-            name: metadata["name"].as_str()?.to_owned(),
-            node: metadata["labels"][NODE_LABEL].as_str()?.to_owned(),
-            repository: RepositoryPath::new(claim("namespace")?, claim("name")?, claim("uid")?)?,
+            name: object.name().to_owned(),
+            node: object.labels().get(NODE_LABEL)?.clone(),
+            repository: RepositoryPath::new(claim.namespace.as_ref()?, claim.name.as_ref()?, claim.uid.as_ref()?)?,
             object,
         })
     }
@@ -118,15 +122,19 @@ impl LocalVolume {
     }
 
     pub(super) fn is_bound(&self) -> bool {
-        self.object["status"]["phase"] == "Bound"
+        self.object.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
     }
 
     pub(super) fn annotation<A: JsonAnnotation>(&self) -> Option<A> {
-        A::from_object(&self.object)
+        A::from_annotations(self.object.annotations())
+    }
+
+    pub(super) fn pending_restore(&self) -> Option<RestoreRequest> {
+        RestoreRequest::pending(self.object.annotations())
     }
 
     pub(super) async fn annotate(&self, api: &ApiClient, key: &str, value: &str) -> Result<()> {
-        let patch = json!({"metadata": {"uid": self.object["metadata"]["uid"], "annotations": {key: value}}});
+        let patch = json!({"metadata": {"uid": self.object.uid(), "annotations": {key: value}}});
         api.patch(&self.path(), &patch).await.map(drop)
     }
 }

@@ -12,7 +12,6 @@ use keelson_host::config::ClusterConfig;
 use keelson_host::config::volume_backup::Retention;
 use keelson_host::system::{block_on, output};
 use local_volumes::backup::{BackupStatus, Verification};
-use local_volumes::restore::RestoreRequest;
 use serde_json::json;
 use volume_backup::{RepositoryPath, Restic, ResticError, TRANSFER_STALL_LIMIT};
 
@@ -156,9 +155,7 @@ impl Maintenance<'_> {
     /// A restore takes no lock.
     fn is_being_restored(&self, path: &RepositoryPath) -> Result<bool> {
         let volumes = block_on(LocalVolume::list(self.api))??;
-        let mut requests = volumes
-            .iter()
-            .filter_map(|volume| RestoreRequest::pending_in_object(&volume.object));
+        let mut requests = volumes.iter().filter_map(LocalVolume::pending_restore);
         Ok(requests.any(|request| request.repository == path.to_string()))
     }
 

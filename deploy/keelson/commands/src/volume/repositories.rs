@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use keelson_api::volume_backup::{StoredBackup, VolumeMode};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::volume_backups::{self, VolumeBackupAccess};
 use keelson_host::config::backup::S3Settings;
@@ -26,6 +27,21 @@ pub(super) struct RestorePoint {
     pub repository: RepositoryPath,
     pub snapshot: Snapshot,
     pub volume: VolumeDescription,
+}
+
+impl RestorePoint {
+    pub(super) fn stored(&self) -> StoredBackup {
+        StoredBackup {
+            repository: self.repository.to_string(),
+            id: self.snapshot.id.clone(),
+            time: self.snapshot.time.into(),
+            size_bytes: self.volume.used_bytes,
+            capacity_bytes: self.volume.capacity_bytes,
+            volume_mode: VolumeMode::new(self.volume.is_block),
+            storage_class_name: self.volume.class.clone(),
+            access_mode: self.volume.access_mode.clone(),
+        }
+    }
 }
 
 pub(super) struct Repositories {

@@ -1,19 +1,22 @@
-//! `keelson volume restore`. The command writes a request into the PersistentVolume, which the kubelet carries out even
-//! if the command is interrupted.
+//! `keelson volume restore`. The command chooses the backup and the node, and asks for confirmation. A VolumeRestore does
+//! the rest, also if the command is interrupted.
 
 mod execute;
+mod legacy;
 mod placement;
 mod plan;
 
 use anyhow::{Context, Result, bail, ensure};
+use api::Object as _;
+use api::storage::v1::StorageClass;
 use jiff::Timestamp;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::workloads::has_condition;
 use keelson_host::system::{block_on, output};
 use local_volumes::backup::BackupStatus;
-use local_volumes::restore::{ExistingData, RestoreRequest};
+use local_volumes::restore::ExistingData;
 use local_volumes::state::CREATED_CONDITION;
-use serde_json::Value;
+use volume_planning::restore::{check_class, check_fits};
 
 use super::claims::{ClaimName, LocalVolume, VOLUMES};
 use super::repositories::{Repositories, RestorePoint};
@@ -84,7 +87,7 @@ pub(super) fn run(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
     if restores.iter().any(Restore::overwrites) && !arguments.yes {
         output::confirm()?;
     }
-    block_on(execute::run(api, &restores, &planner.placement))??;
+    block_on(execute::run(api, &restores))??;
     ensure!(failures == 0, "{failures} lost volume(s) could not be restored");
     Ok(())
 }
@@ -188,7 +191,7 @@ impl Planner<'_> {
     }
 
     fn plan_if_lost(&self, volume: &LocalVolume) -> Result<Option<Restore>> {
-        let pending = RestoreRequest::pending_in_object(&volume.object);
+        let pending = volume.pending_restore();
         let is_node_ready = self.placement.is_ready(&volume.node);
         if !plan::is_lost(volume, pending.as_ref(), is_node_ready) {
             if pending.is_some() {
@@ -237,15 +240,14 @@ impl Planner<'_> {
     }
 
     fn in_place(&self, volume: &LocalVolume, point: &RestorePoint) -> Result<Restore> {
-        plan::check_fits(volume, point)?;
-        let class = volume.object["spec"]["storageClassName"].as_str().unwrap_or_default();
-        let class = self.storage_class(class)?;
-        let location = self
-            .placement
-            .choose(self.arguments.to.as_deref(), Some(&volume.node), &class)?;
+        check_fits(&volume.claim().to_string(), &volume.object, &point.stored())?;
+        let spec = volume.object.spec.as_ref();
+        let class = spec.and_then(|spec| spec.storage_class_name.as_deref());
+        let class = self.storage_class(class.unwrap_or_default())?;
+        let wanted = self.arguments.to.as_deref();
         Ok(Restore {
             point: point.clone(),
-            location,
+            node: self.placement.choose(wanted, Some(&volume.node), class.as_ref())?,
             target: Target::Existing(Box::new(volume.clone())),
         })
     }
@@ -258,35 +260,28 @@ impl Planner<'_> {
             claim.namespace
         );
         let class = self.storage_class(&point.volume.class)?;
-        ensure!(
-            class["provisioner"] == local_volumes::PROVISIONER,
-            "the backup's StorageClass {:?} no longer exists, or has another provisioner; create it again",
-            point.volume.class
-        );
+        let class = check_class(class.as_ref(), &point.stored())?;
         let near = source.map(|volume| volume.node.as_str());
+        let node = self.placement.choose(self.arguments.to.as_deref(), near, Some(class))?;
+        self.check_is_absent(&claim)?;
         Ok(Restore {
             point: point.clone(),
-            location: self.placement.choose(self.arguments.to.as_deref(), near, &class)?,
-            target: Target::New {
-                reserved_volume: self.reserved_volume(&claim)?,
-                claim,
-                class,
-            },
+            node,
+            target: Target::New(claim),
         })
     }
 
-    /// Fails if the claim exists, unless an interrupted restore has left it without its volume.
-    fn reserved_volume(&self, name: &ClaimName) -> Result<Option<String>> {
+    fn check_is_absent(&self, name: &ClaimName) -> Result<()> {
         let claim = block_on(name.get(self.api))??;
         if claim.is_null() {
-            return Ok(None);
+            return Ok(());
         }
         let volume = claim["spec"]["volumeName"].as_str().unwrap_or_default();
         if plan::is_restored_volume_name(volume)
             && claim["status"]["phase"] == "Pending"
             && block_on(self.api.get_optional(&format!("{VOLUMES}/{volume}")))??.is_null()
         {
-            return Ok(Some(volume.to_owned()));
+            bail!("an interrupted restore has left the PersistentVolumeClaim {name} without a volume; delete it first");
         }
         if self.arguments.new_claim.is_some() {
             bail!("the PersistentVolumeClaim {name} already exists; choose another name for --as");
@@ -297,14 +292,14 @@ impl Planner<'_> {
         )
     }
 
-    /// Null if it does not exist.
-    fn storage_class(&self, name: &str) -> Result<Value> {
+    fn storage_class(&self, name: &str) -> Result<Option<StorageClass>> {
         if !volume_backup::RepositoryPath::is_segment(name) {
-            return Ok(Value::Null);
+            return Ok(None);
         }
-        block_on(
-            self.api
-                .get_optional(&format!("/apis/storage.k8s.io/v1/storageclasses/{name}")),
-        )?
+        let path = format!("/apis/storage.k8s.io/v1/storageclasses/{name}");
+        let class = block_on(self.api.get_optional(&path))??;
+        Ok((!class.is_null())
+            .then(|| StorageClass::from_value(class))
+            .transpose()?)
     }
 }

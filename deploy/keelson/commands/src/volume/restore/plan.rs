@@ -1,25 +1,25 @@
 //! What a restore will do, and how that is put to the operator.
 
-use anyhow::{Result, bail, ensure};
-use diagnosis::Json;
+use anyhow::{Result, bail};
+use api::Object as _;
+use api::core::v1::Pod;
 use jiff::{SignedDuration, Timestamp};
-use keelson_host::cluster::workloads::{controller, has_condition};
-use local_volumes::backup::BackupStatus;
-use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION, RestoreRequest};
+use keelson_api::volume_restore::{Overwrite, RestoreSource, VolumeRestoreSpec};
+use local_volumes::restore::{ExistingData, RestoreRequest};
 use serde_json::Value;
 use volume_backup::{RepositoryPath, Snapshot};
+use volume_planning::restore::{
+    RESTORED_VOLUME_PREFIX, TERMINATION_TIME, existing_data, has_no_data, is_relocation, must_delete,
+};
 
-use super::placement::{Location, Placement};
+use super::placement::Placement;
 use crate::volume::claims::{ClaimName, LocalVolume};
 use crate::volume::format;
+use crate::volume::operation::TTL_SECONDS;
 use crate::volume::repositories::RestorePoint;
 
-/// A kubelet creates an empty volume only under the name `pvc-UID`, so no pod can start on this one without its data.
-pub(super) const RESTORED_VOLUME_PREFIX: &str = "pvc-restored-";
 /// A backup that is further in the future would otherwise be the newest for ever.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
-/// For the pods to stop writing. What they write later was not covered by the confirmation.
-const TERMINATION_TIME: SignedDuration = SignedDuration::from_mins(10);
 
 pub(super) fn is_restored_volume_name(name: &str) -> bool {
     name.strip_prefix(RESTORED_VOLUME_PREFIX).is_some_and(Snapshot::is_id)
@@ -75,10 +75,8 @@ pub(super) fn check_not_superseded(
             own.snapshot.short_id()
         ),
         None => {
-            let created = volume.object["metadata"]["creationTimestamp"]
-                .text()
-                .parse::<Timestamp>();
-            if created.is_ok_and(|created| other.snapshot.time < created) {
+            let created = volume.object.metadata.creation_timestamp.as_ref();
+            if created.is_some_and(|created| other.snapshot.time < created.0) {
                 // That claim was a predecessor.
                 return Ok(());
             }
@@ -96,36 +94,7 @@ pub(super) fn check_not_superseded(
 /// since, and what was written meanwhile is in no backup.
 pub(super) fn is_lost(volume: &LocalVolume, pending: Option<&RestoreRequest>, is_node_ready: bool) -> bool {
     let was_relocated = pending.is_some_and(|request| request.existing_data == ExistingData::SetAside);
-    !is_node_ready || has_no_data(volume) || was_relocated
-}
-
-pub(super) fn check_fits(volume: &LocalVolume, point: &RestorePoint) -> Result<()> {
-    let claim = volume.claim();
-    let spec = &volume.object["spec"];
-    ensure!(
-        volume.object["metadata"]["annotations"][local_volumes::MOVE].is_null(),
-        "{claim} is being moved; finish or cancel the move first"
-    );
-    // Its old node would take a relocation for the deletion, and remove the data.
-    ensure!(
-        volume.object["metadata"]["deletionTimestamp"].is_null(),
-        "the PersistentVolume of {claim} is being deleted; restore it with --as"
-    );
-    ensure!(
-        (spec["volumeMode"] == "Block") == point.volume.is_block,
-        "the backup has volumeMode {}, unlike {claim}; restore it with --as",
-        point.volume.volume_mode()
-    );
-    let capacity = spec["capacity"]["storage"].as_str().unwrap_or_default();
-    let capacity = capacity
-        .parse::<api::quantity::Quantity>()
-        .map_or(0, |quantity| quantity.as_i64());
-    ensure!(
-        i128::from(capacity) >= i128::from(point.volume.capacity_bytes),
-        "the backup is of a volume of {}, which is larger than {claim}; expand the claim, or restore it with --as",
-        format::size(point.volume.capacity_bytes)
-    );
-    Ok(())
+    !is_node_ready || has_no_data(&volume.object) || was_relocated
 }
 
 /// What to do about a claim that is in the way. Deleting one that has a volume can delete that volume's data.
@@ -140,17 +109,12 @@ pub(super) fn remedy_for_foreign_claim(claim: &Value) -> &'static str {
 
 pub(super) enum Target {
     Existing(Box<LocalVolume>),
-    New {
-        claim: ClaimName,
-        class: Value,
-        /// The volume that the claim names, if an interrupted restore has created the claim already.
-        reserved_volume: Option<String>,
-    },
+    New(ClaimName),
 }
 
 pub(super) struct Restore {
     pub point: RestorePoint,
-    pub location: Location,
+    pub node: String,
     pub target: Target,
 }
 
@@ -158,7 +122,7 @@ impl Restore {
     pub(super) fn claim(&self) -> ClaimName {
         match &self.target {
             Target::Existing(volume) => volume.claim(),
-            Target::New { claim, .. } => claim.clone(),
+            Target::New(claim) => claim.clone(),
         }
     }
 
@@ -166,33 +130,35 @@ impl Restore {
         matches!(self.target, Target::Existing(_))
     }
 
-    /// What [`Self::describe`] tells the operator.
-    pub(super) fn existing_data(&self, now: Timestamp) -> ExistingData {
-        match &self.target {
-            Target::Existing(volume) if is_relocation(volume, &self.location.node) => ExistingData::SetAside,
-            Target::Existing(volume) if !has_no_data(volume) => {
-                ExistingData::DeleteIfUnchangedSince(now + TERMINATION_TIME)
-            }
-            _ => ExistingData::Unexpected,
-        }
-    }
-
-    /// A pod that waits for missing data on the right node can go on waiting. Any other may have the old data mounted.
-    pub(super) fn must_delete(&self, pod: &Value) -> bool {
-        let Target::Existing(volume) = &self.target else {
-            return false;
+    /// Allows no more than [`Self::describe`] has told the operator.
+    pub(super) fn spec(&self, now: Timestamp) -> VolumeRestoreSpec {
+        let overwrite = match &self.target {
+            Target::Existing(volume) => Some(Overwrite {
+                not_after: (now + TERMINATION_TIME).into(),
+                delete_data: matches!(
+                    existing_data(&volume.object, &self.node, now),
+                    ExistingData::DeleteIfUnchangedSince(_)
+                ),
+                claim_uid: Some(volume.repository.uid.clone()),
+            }),
+            Target::New(_) => None,
         };
-        match pod["spec"]["nodeName"].as_str() {
-            Some(node) if node == self.location.node => {
-                node == volume.node && (has_mounted_volumes(pod) || !has_no_data(volume))
-            }
-            node => node.is_some(),
+        VolumeRestoreSpec {
+            claim_name: self.claim().name,
+            source: RestoreSource {
+                volume_backup_name: None,
+                backup: Some(self.point.stored()),
+            },
+            node_name: Some(self.node.clone()),
+            overwrite,
+            cancel: false,
+            ttl_seconds_after_finished: TTL_SECONDS,
         }
     }
 
-    pub(super) fn describe(&self, pods: &[Value], placement: &Placement, now: Timestamp) -> String {
+    pub(super) fn describe(&self, pods: &[Pod], placement: &Placement, now: Timestamp) -> String {
         let snapshot = &self.point.snapshot;
-        let node = &self.location.node;
+        let node = &self.node;
         let mut lines = vec![format!(
             "{}: restore backup {} from {:.0} ({}, {}) on {node}",
             self.claim(),
@@ -202,62 +168,48 @@ impl Restore {
             format::size(self.point.volume.used_bytes),
         )];
         match &self.target {
-            Target::New { .. } => lines.push(format!(
+            Target::New(_) => lines.push(format!(
                 "creates the claim, with {} of StorageClass {}, and without labels or annotations",
                 format::size(self.point.volume.capacity_bytes),
                 self.point.volume.class
             )),
-            Target::Existing(volume) => lines.extend(describe_old_data(volume, node, placement)),
-        }
-        for pod in pods.iter().filter(|pod| self.must_delete(pod)) {
-            let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-            lines.push(match controller(pod) {
-                Some(_) => format!("deletes the pod {name}; its replacement waits for the data"),
-                None => format!("deletes the pod {name}, which no controller will replace"),
-            });
+            Target::Existing(volume) => {
+                lines.extend(describe_old_data(volume, node, placement));
+                let existing_data = existing_data(&volume.object, node, now);
+                let deleted = pods.iter().filter(|pod| must_delete(pod, node, existing_data));
+                lines.extend(deleted.map(describe_deletion));
+            }
         }
         lines.join("\n  ")
     }
 }
 
-/// A pod keeps its mounts while its containers are stopped.
-fn has_mounted_volumes(pod: &Value) -> bool {
-    let status = &pod["status"];
-    let mut containers = status["containerStatuses"]
-        .items()
-        .iter()
-        .chain(status["initContainerStatuses"].items());
-    has_condition(pod, "PodReadyToStartContainers") || containers.any(|container| container["containerID"].is_string())
-}
-
-fn has_no_data(volume: &LocalVolume) -> bool {
-    volume
-        .annotation::<BackupStatus>()
-        .is_some_and(|status| status.has_no_data)
-}
-
-/// Also true if an unfinished restore has already assigned the volume to that node.
-fn is_relocation(volume: &LocalVolume, target_node: &str) -> bool {
-    volume.node != target_node || volume.object["metadata"]["annotations"][ORIGIN_ANNOTATION].is_string()
+fn describe_deletion(pod: &Pod) -> String {
+    let name = pod.name();
+    match pod.controller() {
+        Some(_) => format!("deletes the pod {name}; its replacement waits for the data"),
+        None => format!("deletes the pod {name}, which no controller will replace"),
+    }
 }
 
 fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placement) -> Vec<String> {
     let old_node = &volume.node;
-    let path = format::untrusted(volume.object["spec"]["local"]["path"].text());
-    let has_no_data = has_no_data(volume);
+    let local = volume.object.spec.as_ref().and_then(|spec| spec.local.as_ref());
+    let path = format::untrusted(local.map_or("", |local| &local.path));
+    let has_no_data = has_no_data(&volume.object);
     let mut lines = Vec::new();
     if has_no_data && placement.is_ready(old_node) {
         lines.push(format!(
             "{path} is missing on {old_node}; if its disk is only not mounted, mount it instead"
         ));
-    } else if !is_relocation(volume, target_node) {
+    } else if !is_relocation(&volume.object, target_node) {
         lines.push("deletes the volume's present data, including everything written since that backup".to_owned());
     } else if old_node != target_node {
         lines.push(format!(
             "leaves {path} on {old_node}, which is then the only copy of everything written since that backup"
         ));
     }
-    if is_relocation(volume, target_node) {
+    if is_relocation(&volume.object, target_node) {
         lines.push(format!(
             "if {target_node} already has data of the volume, which can be newer than that backup, keeps it as {}.replaced-ID",
             volume.name
@@ -274,6 +226,7 @@ fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placem
 #[cfg(test)]
 mod tests {
     use local_volumes::JsonAnnotation as _;
+    use local_volumes::backup::BackupStatus;
     use serde_json::json;
     use volume_backup::VolumeDescription;
 
@@ -348,10 +301,14 @@ mod tests {
             bytes: 1,
             existing_data,
         });
-        let annotations =
-            json!({BackupStatus::KEY: status.to_text(), RestoreRequest::KEY: request.map(|request| request.to_text())});
+        let mut object = api::core::v1::PersistentVolume::default();
+        let annotations = object
+            .metadata
+            .annotations
+            .insert([(BackupStatus::KEY.into(), status.to_text())].into());
+        annotations.extend(request.map(|request| (RestoreRequest::KEY.into(), request.to_text())));
         LocalVolume {
-            object: json!({"metadata": {"annotations": annotations}}),
+            object,
             name: "pvc-1".into(),
             node: "a".into(),
             repository: repository("own"),
@@ -370,72 +327,27 @@ mod tests {
             (false, false, in_place, true),
         ] {
             let volume = annotated_volume(has_no_data, pending);
-            let request = RestoreRequest::pending_in_object(&volume.object);
+            let request = volume.pending_restore();
             assert_eq!(
                 is_lost(&volume, request.as_ref(), is_node_ready),
                 expected,
-                "{}",
+                "{:?}",
                 volume.object
             );
         }
     }
 
     #[test]
-    fn only_a_pod_that_never_mounted_the_missing_data_is_kept() {
-        let restore = Restore {
-            point: point("a", "own", 1),
-            location: Location::on("a"),
-            target: Target::Existing(Box::new(annotated_volume(true, None))),
-        };
-        let crashed = json!([{"containerID": "containerd://1", "state": {"waiting": {}}}]);
-        for (status, expected) in [
-            (json!({"containerStatuses": [{"state": {"waiting": {}}}]}), false),
-            (json!({"containerStatuses": crashed}), true),
-            (json!({"initContainerStatuses": crashed}), true),
-            (
-                json!({"conditions": [{"type": "PodReadyToStartContainers", "status": "True"}]}),
-                true,
-            ),
-        ] {
-            let pod = json!({"spec": {"nodeName": "a"}, "status": status});
-            assert_eq!(restore.must_delete(&pod), expected, "{status}");
-        }
-    }
-
-    #[test]
-    fn backup_must_fit_the_volume() {
-        for (patch, expected) in [
-            (serde_json::json!({}), ""),
-            (
-                serde_json::json!({"metadata": {"deletionTimestamp": "now"}}),
-                "being deleted",
-            ),
-            (
-                serde_json::json!({"spec": {"capacity": {"storage": "1Ki"}}}),
-                "larger than",
-            ),
-            (
-                serde_json::json!({"spec": {"volumeMode": "Block"}}),
-                "volumeMode Filesystem",
-            ),
-            (
-                serde_json::json!({"metadata": {"annotations": {local_volumes::MOVE: "{}"}}}),
-                "being moved",
-            ),
-        ] {
-            let mut object = serde_json::json!({"spec": {"capacity": {"storage": "2Ki"}}});
-            api::patch::merge_patch(&mut object, &patch);
-            let volume = LocalVolume {
-                object,
-                name: "pvc-1".into(),
-                node: "a".into(),
-                repository: repository("own"),
+    fn deletion_is_allowed_only_for_data_on_the_same_node() {
+        for (has_no_data, node, expected) in [(false, "a", true), (true, "a", false), (false, "b", false)] {
+            let mut volume = annotated_volume(has_no_data, None);
+            volume.object.metadata.labels = Some([(local_volumes::NODE_LABEL.into(), "a".into())].into());
+            let restore = Restore {
+                point: point("a", "own", 1),
+                node: node.into(),
+                target: Target::Existing(Box::new(volume)),
             };
-            let error = check_fits(&volume, &point("a", "own", 1))
-                .err()
-                .map(|error| error.to_string());
-            assert_eq!(error.is_some(), !expected.is_empty(), "{patch}");
-            assert!(error.unwrap_or_default().contains(expected), "{patch}");
+            assert_eq!(restore.spec(hour(2)).overwrite.unwrap().delete_data, expected);
         }
     }
 
@@ -450,7 +362,7 @@ mod tests {
     #[test]
     fn newer_backup_of_another_claim_with_the_name_must_be_chosen_or_declined() {
         let mut volume = annotated_volume(true, None);
-        volume.object["metadata"]["creationTimestamp"] = hour(2).to_string().into();
+        volume.object.metadata.creation_timestamp = Some(api::meta::Time(hour(2)));
         let newest = |before: Option<i64>| PointChoice::Newest {
             before: before.map(hour),
         };

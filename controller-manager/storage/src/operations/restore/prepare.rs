@@ -1,0 +1,218 @@
+//! Checks a VolumeRestore, and plans the write of its request.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use api::Object as _;
+use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use jiff::SignedDuration;
+use keelson_api::volume_backup::StoredBackup;
+use keelson_api::volume_restore::{Overwrite, RestoreStep, VolumeRestoreStatus};
+use local_volumes::restore::{ExistingData, RestoreRequest};
+use sha2::{Digest as _, Sha256};
+use volume_backup::RepositoryPath;
+use volume_planning::restore::{
+    RESTORED_VOLUME_PREFIX, TERMINATION_TIME, check_class, check_fits, directory_on, existing_data,
+};
+
+use super::{ObservedRestore, objects};
+use crate::operations::state::State;
+use crate::operations::{Change, Plan, REQUEST_ID_LENGTH, claim_key, creation_time, request_id};
+use crate::persistent_volume::copy;
+use kube_controller_manager_shared::indexes::node_of;
+
+/// A later `notAfter` would make a manifest dangerous for as long as it is kept.
+const MAX_CONFIRMATION_TIME: SignedDuration = SignedDuration::from_hours(24);
+
+/// The next write, and what the status must say before it.
+struct NextWrite {
+    change: Change,
+    request_id: String,
+    volume: String,
+    node: String,
+}
+
+pub(super) fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> {
+    let object = observed.object;
+    let mut status = object.status.clone();
+    let mut changes = Vec::new();
+    // A claim that the restore has created must get its volume.
+    if object.spec.cancel && observed.created_claim().is_none() {
+        let state = State::Canceled("the restore is cancelled before it has started".into());
+        return Plan { changes, state, status };
+    }
+    let next = observed
+        .backup()
+        .and_then(|backup| Ok((observed.next_write(backup)?, backup)));
+    let state = match next {
+        Ok((next, backup)) => {
+            status.step = Some(RestoreStep::Preparing);
+            status.backup = Some(backup.clone());
+            status.request_id = next.request_id;
+            status.volume_name = next.volume;
+            status.node_name = next.node;
+            if status == object.status {
+                changes.push(next.change);
+            }
+            State::Running("Preparing", "preparing".into(), None)
+        }
+        Err(error) => State::Failed("Refused", format!("{error:#}")),
+    };
+    Plan { changes, state, status }
+}
+
+impl ObservedRestore<'_> {
+    fn backup(&self) -> Result<&StoredBackup> {
+        let source = &self.object.spec.source;
+        let known = self.object.status.backup.as_ref().or(source.backup.as_ref());
+        known.or(self.named_backup.as_ref()).with_context(|| {
+            let name = source.volume_backup_name.as_deref().unwrap_or_default();
+            format!("the VolumeBackup {name} does not exist, or has not succeeded")
+        })
+    }
+
+    fn new_volume_name(&self) -> String {
+        format!("{RESTORED_VOLUME_PREFIX}{}", request_id(self.object))
+    }
+
+    fn created_claim(&self) -> Option<std::sync::Arc<PersistentVolumeClaim>> {
+        let claim = (self.claim)(&self.object.spec.claim_name)?;
+        (claim.spec.as_ref()?.volume_name == Some(self.new_volume_name())).then_some(claim)
+    }
+
+    fn next_write(&self, backup: &StoredBackup) -> Result<NextWrite> {
+        let name = claim_key(self.object);
+        let repository: RepositoryPath = backup.repository.parse().map_err(anyhow::Error::msg)?;
+        // The API server has authorized the other kind of source.
+        ensure!(
+            self.object.spec.source.backup.is_some() || repository.namespace == name.namespace,
+            "the backup belongs to another namespace"
+        );
+        if let Some(claim) = self.created_claim() {
+            return self.create(Some(&claim), backup, &repository);
+        }
+        let created = creation_time(self.object);
+        if let Some(later) = self.related.iter().find(|other| creation_time(other) > created) {
+            bail!("the later VolumeRestore {} replaces it", later.name());
+        }
+        let Some(claim) = (self.claim)(&name.name) else {
+            let expected = self.object.spec.overwrite.as_ref().and_then(|it| it.claim_uid.as_ref());
+            ensure!(expected.is_none(), "the PersistentVolumeClaim {name} was deleted");
+            return self.create(None, backup, &repository);
+        };
+        let overwrite = self.object.spec.overwrite.as_ref().with_context(|| {
+            format!("the PersistentVolumeClaim {name} already exists; choose another name, or set spec.overwrite")
+        })?;
+        self.check_confirmation(overwrite, &claim)?;
+        let volume = self.local_volume_of(&claim);
+        let volume =
+            volume.with_context(|| format!("the PersistentVolumeClaim {name} is not bound to a local volume"))?;
+        self.replace(&volume, backup, overwrite)
+    }
+
+    fn check_confirmation(&self, overwrite: &Overwrite, claim: &PersistentVolumeClaim) -> Result<()> {
+        let limit = overwrite.not_after.0;
+        ensure!(
+            self.now <= limit,
+            "spec.overwrite.notAfter has passed, so the restore must be confirmed again"
+        );
+        ensure!(
+            limit.duration_since(creation_time(self.object)) <= MAX_CONFIRMATION_TIME,
+            "spec.overwrite.notAfter must be at most 24 hours after the creation of the VolumeRestore"
+        );
+        ensure!(
+            overwrite.claim_uid.as_ref().is_none_or(|uid| uid == claim.uid()),
+            "the PersistentVolumeClaim {} was replaced by another with its name",
+            claim.key()
+        );
+        Ok(())
+    }
+
+    /// A tenant can name any volume in a claim, so only the volume's side proves the binding.
+    fn local_volume_of(&self, claim: &PersistentVolumeClaim) -> Option<std::sync::Arc<PersistentVolume>> {
+        let volume = (self.volume)(claim.spec.as_ref()?.volume_name.as_deref()?)?;
+        (copy::is_bound_to(&volume, claim) && node_of(&volume).is_some()).then_some(volume)
+    }
+
+    fn replace(&self, volume: &PersistentVolume, backup: &StoredBackup, overwrite: &Overwrite) -> Result<NextWrite> {
+        let claim = claim_key(self.object).to_string();
+        check_fits(&claim, volume, backup)?;
+        let node_name = self.object.spec.node_name.as_deref().or(node_of(volume));
+        let node_name = node_name.unwrap_or_default();
+        let node = (self.node)(node_name).with_context(|| format!("the node {node_name} does not exist"))?;
+        let class = (self.class)(predicates::volume::class_of_volume(volume));
+        let directory = directory_on(&node, class.as_deref())?;
+        let limit = overwrite.not_after.0.min(self.now + TERMINATION_TIME);
+        let existing_data = existing_data(volume, node_name, limit);
+        ensure!(
+            overwrite.delete_data || !matches!(existing_data, ExistingData::DeleteIfUnchangedSince(_)),
+            "{claim} has data on {node_name}, which the restore deletes only with spec.overwrite.deleteData"
+        );
+        let request = request(self.manifest_id(overwrite), backup, existing_data);
+        Ok(NextWrite {
+            change: Change::UpdateVolume(Box::new(objects::with_request(volume, &request, &node, directory))),
+            request_id: request.id,
+            volume: volume.name().to_owned(),
+            node: node_name.to_owned(),
+        })
+    }
+
+    /// The same for an object that is created again from its manifest. The kubelet carries out each ID only once.
+    fn manifest_id(&self, overwrite: &Overwrite) -> String {
+        let source = &self.object.spec.source;
+        let backup = source.backup.as_ref().map(|backup| &backup.id);
+        let backup = backup.or(source.volume_backup_name.as_ref());
+        let backup = backup.map_or("", String::as_str);
+        let text = format!("{} {backup} {}", self.object.key(), overwrite.not_after.0.as_second());
+        let digest = Sha256::digest(text);
+        let bytes = digest.iter().take(REQUEST_ID_LENGTH / 2);
+        bytes.map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// The claim comes first, because a quota may refuse it.
+    fn create(
+        &self,
+        claim: Option<&PersistentVolumeClaim>,
+        backup: &StoredBackup,
+        repository: &RepositoryPath,
+    ) -> Result<NextWrite> {
+        let name = claim_key(self.object);
+        let class = (self.class)(&backup.storage_class_name);
+        let class = check_class(class.as_deref(), backup)?;
+        let original = (self.claim)(&repository.claim).filter(|claim| claim.uid() == repository.uid);
+        let original = original.and_then(|claim| self.local_volume_of(&claim));
+        let node_name = self.object.spec.node_name.as_deref();
+        let node_name = node_name.or(original.as_deref().and_then(node_of));
+        let node_name = node_name.context("the namespace does not have the claim of the backup; set spec.nodeName")?;
+        let node = (self.node)(node_name).with_context(|| format!("the node {node_name} does not exist"))?;
+        directory_on(&node, Some(class))?;
+        let request = request(request_id(self.object), backup, ExistingData::Unexpected);
+        let volume_name = self.new_volume_name();
+        let change = match claim {
+            None => Change::CreateClaim(Box::new(objects::new_claim(&name, backup, &volume_name))),
+            Some(claim) => {
+                // A tenant may have created it, with what its quota allows.
+                let claimed_class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
+                ensure!(claimed_class == Some(class.name()), "{name} has another StorageClass");
+                let volume = objects::new_volume(&volume_name, claim, class, &node, &request)?;
+                check_fits(&name.to_string(), &volume, backup)?;
+                Change::CreateVolume(Box::new(volume))
+            }
+        };
+        Ok(NextWrite {
+            change,
+            request_id: request.id,
+            volume: volume_name,
+            node: node_name.to_owned(),
+        })
+    }
+}
+
+fn request(id: String, backup: &StoredBackup, existing_data: ExistingData) -> RestoreRequest {
+    RestoreRequest {
+        id,
+        repository: backup.repository.clone(),
+        snapshot: backup.id.clone(),
+        taken_at: backup.time.0,
+        bytes: backup.size_bytes,
+        existing_data,
+    }
+}

@@ -1,0 +1,240 @@
+use api::core::v1::Pod;
+use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION};
+use serde_json::{Value, json};
+
+use super::super::testing::{TIME, annotated, merged, node, object, volume};
+use super::*;
+
+const SOON: &str = "2026-01-01T00:05:00Z";
+
+/// A cluster that applies what the plan says.
+struct Model {
+    object: VolumeRestore,
+    related: Vec<Arc<VolumeRestore>>,
+    claims: Vec<PersistentVolumeClaim>,
+    volumes: Vec<PersistentVolume>,
+    pods: Vec<Arc<CachedPod>>,
+    /// With whether it was forced.
+    deleted_pods: Vec<(String, bool)>,
+}
+
+fn backup() -> Value {
+    json!({
+        "repository": "shop/data/1", "id": "abcdef01", "time": TIME, "sizeBytes": 1, "capacityBytes": 2048,
+        "volumeMode": "Filesystem", "storageClassName": "standard", "accessMode": "ReadWriteOnce",
+    })
+}
+
+fn in_place() -> Value {
+    json!({"overwrite": {"notAfter": SOON, "deleteData": true}})
+}
+
+fn pod(name: &str, node: &str) -> Arc<CachedPod> {
+    let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    let pod = json!({"metadata": {"name": name}, "spec": {"nodeName": node, "volumes": volumes}});
+    Arc::new(Pod::from_value(pod).unwrap().into())
+}
+
+fn named<K: api::Object>(objects: &[K], name: &str) -> Option<Arc<K>> {
+    objects.iter().find(|it| it.name() == name).cloned().map(Arc::new)
+}
+
+impl Model {
+    /// The arguments are patches.
+    fn new(spec: &Value, volume_patch: &Value) -> Self {
+        let claim =
+            json!({"metadata": {"namespace": "shop", "name": "data", "uid": "1"}, "spec": {"volumeName": "pvc-1"}});
+        let mut spec = spec.clone();
+        if spec["source"].is_null() {
+            spec["source"] = json!({"backup": backup()});
+        }
+        Self {
+            object: object(&json!({"spec": spec})),
+            related: Vec::new(),
+            claims: vec![PersistentVolumeClaim::from_value(claim).unwrap()],
+            volumes: vec![volume(volume_patch)],
+            pods: vec![pod("old", node_of(&volume(volume_patch)).unwrap())],
+            deleted_pods: Vec::new(),
+        }
+    }
+
+    /// One reconcile. After a crash, the status is not written.
+    fn step(&mut self, crashes: bool) -> State {
+        let nodes = [
+            node("n1", &json!({})),
+            node("n2", &json!({})),
+            node("down", &json!({"status": null})),
+        ];
+        let class = json!({"metadata": {"name": "standard"}, "provisioner": local_volumes::PROVISIONER});
+        let classes = [StorageClass::from_value(class).unwrap()];
+        let foreign = merged(backup(), &json!({"repository": "other/data/1"}));
+        let named_backup = match self.object.spec.source.volume_backup_name.as_deref() {
+            Some("own") => backup(),
+            Some("foreign") => foreign,
+            _ => Value::Null,
+        };
+        let plan = plan(&ObservedRestore {
+            object: &self.object,
+            related: &self.related,
+            named_backup: serde_json::from_value(named_backup).unwrap(),
+            claim: &|name| named(&self.claims, name),
+            volume: &|name| named(&self.volumes, name),
+            node: &|name| named(&nodes, name),
+            class: &|name| named(&classes, name),
+            pods: &self.pods,
+            now: TIME.parse().unwrap(),
+        });
+        for change in plan.changes {
+            match change {
+                Change::UpdateVolume(volume) => *self.volumes.last_mut().unwrap() = *volume,
+                Change::CreateVolume(volume) => self.volumes.push(*volume),
+                Change::CreateClaim(claim) => self.claims.push(*claim),
+                Change::DeletePod { pod, is_forced } => {
+                    self.pods.retain(|other| other.name() != pod.name());
+                    self.deleted_pods.push((pod.name().to_owned(), is_forced));
+                }
+            }
+        }
+        if !crashes {
+            self.object.status = plan.status;
+        }
+        plan.state
+    }
+
+    /// Every step is tried once with a crash.
+    fn settle(&mut self) -> State {
+        for _ in 0..4 {
+            self.step(true);
+            self.step(false);
+        }
+        self.step(false)
+    }
+
+    fn request(&self) -> Option<RestoreRequest> {
+        RestoreRequest::pending(self.volumes.last()?.annotations())
+    }
+
+    /// As the kubelet and then the backup controller do.
+    fn complete(&mut self) {
+        let report = RestoreStatus {
+            id: self.request().unwrap().id,
+            is_complete: true,
+            ..RestoreStatus::default()
+        };
+        let annotations = self.volumes.last_mut().unwrap().metadata.annotations.as_mut().unwrap();
+        annotations.insert(RestoreStatus::KEY.into(), report.to_text());
+        annotations.remove(RestoreRequest::KEY);
+    }
+}
+
+#[test]
+fn pods_are_deleted_once_and_a_repeated_manifest_changes_nothing() {
+    let mut model = Model::new(&in_place(), &json!({}));
+    assert_eq!(model.settle().reason(), "Downloading");
+    let limit = ExistingData::DeleteIfUnchangedSince(SOON.parse().unwrap());
+    assert_eq!(model.request().unwrap().existing_data, limit);
+    model.pods = vec![pod("waiting", "n1"), pod("unscheduled", ""), pod("misplaced", "n2")];
+    model.settle();
+    model.complete();
+    assert_eq!(model.settle().reason(), "Succeeded");
+
+    model.object.metadata.uid = Some("another".into());
+    model.object.status = VolumeRestoreStatus::default();
+    assert_eq!(model.settle().reason(), "Succeeded");
+    assert_eq!(model.request(), None);
+    assert_eq!(model.deleted_pods, [("old".into(), false), ("misplaced".into(), false)]);
+}
+
+#[test]
+fn restore_without_a_current_confirmation_changes_nothing() {
+    let overwrite = |patch: Value| json!({"overwrite": patch});
+    let named = |name: &str| json!({"source": {"volumeBackupName": name}});
+    let on_lost_node = json!({"metadata": {"labels": {local_volumes::NODE_LABEL: "down"}}});
+    let of_other_claim = json!({"spec": {"claimRef": {"uid": "2"}}});
+    for (spec, volume_patch, expected) in [
+        (overwrite(Value::Null), json!({}), "already exists"),
+        (overwrite(json!({"deleteData": false})), json!({}), "deleteData"),
+        (
+            overwrite(json!({"notAfter": "2025-12-31T23:59:59Z"})),
+            json!({}),
+            "has passed",
+        ),
+        (
+            overwrite(json!({"notAfter": "2026-01-02T00:00:01Z"})),
+            json!({}),
+            "24 hours",
+        ),
+        (overwrite(json!({"claimUID": "2"})), json!({}), "was replaced"),
+        (
+            json!({"claimName": "gone", "overwrite": {"claimUID": "2"}}),
+            json!({}),
+            "was deleted",
+        ),
+        (json!({"cancel": true}), json!({}), "cancelled"),
+        (named("missing"), json!({}), "does not exist"),
+        (named("foreign"), json!({}), "another namespace"),
+        (json!({}), on_lost_node, "not Ready"),
+        (json!({}), of_other_claim, "not bound"),
+        (json!({}), annotated(&json!({"move": "{}"})), "being moved"),
+    ] {
+        let mut model = Model::new(&merged(in_place(), &spec), &volume_patch);
+        let state = model.settle();
+        assert!(state.is_final() && format!("{state:?}").contains(expected), "{state:?}");
+        assert_eq!(model.volumes, [volume(&volume_patch)], "{expected}");
+        assert_eq!((model.claims.len(), model.pods.len()), (1, 1), "{expected}");
+    }
+}
+
+#[test]
+fn earlier_object_gives_way_to_a_later_one() {
+    let mut model = Model::new(&in_place(), &json!({}));
+    let later = json!({"metadata": {"creationTimestamp": SOON}, "spec": {"source": {}}});
+    model.related = vec![Arc::new(object(&later))];
+    assert_eq!(model.settle().reason(), "Refused");
+}
+
+#[test]
+fn lost_data_is_restored_without_the_permission_to_delete() {
+    let lost = annotated(&json!({"backup-status": {"hasNoData": true}}));
+    let mut model = Model::new(&json!({"overwrite": {"notAfter": SOON}}), &lost);
+    model.settle();
+    assert_eq!(model.request().unwrap().existing_data, ExistingData::Unexpected);
+    assert_eq!(model.deleted_pods, []);
+}
+
+#[test]
+fn cancelled_restore_returns_the_volume_to_its_first_node() {
+    let on_lost_node = json!({"metadata": {"labels": {local_volumes::NODE_LABEL: "down"}}});
+    let mut model = Model::new(
+        &json!({"nodeName": "n2", "overwrite": {"notAfter": SOON}}),
+        &on_lost_node,
+    );
+    model.settle();
+    assert_eq!(model.request().unwrap().existing_data, ExistingData::SetAside);
+    assert_eq!(node_of(&model.volumes[0]), Some("n2"));
+    assert_eq!(model.deleted_pods, [("old".into(), true)]);
+
+    let mut second = Model::new(&json!({"nodeName": "n1", "overwrite": {"notAfter": TIME}}), &json!({}));
+    second.volumes = model.volumes.clone();
+    second.settle();
+    model.volumes = second.volumes.clone();
+    assert_eq!(model.settle().reason(), "Aborted");
+    assert!(second.volumes[0].annotations()[ORIGIN_ANNOTATION].contains("down"));
+
+    second.object.spec.cancel = true;
+    assert_eq!(second.settle().reason(), "Canceled");
+    assert_eq!(second.volumes, [volume(&on_lost_node)]);
+    assert_eq!(second.pods.len(), 0);
+}
+
+#[test]
+fn new_claim_is_created_once_near_the_original() {
+    let spec = json!({"claimName": "copy", "source": {"volumeBackupName": "own"}});
+    let mut model = Model::new(&spec, &json!({}));
+    assert_eq!(model.settle().reason(), "Downloading");
+    assert_eq!((model.claims.len(), model.volumes.len(), model.pods.len()), (2, 2, 1));
+    let claimed = model.claims[1].spec.clone().unwrap().volume_name.unwrap();
+    assert_eq!(model.volumes[1].name(), claimed);
+    assert_eq!(node_of(&model.volumes[1]), Some("n1"));
+    assert_eq!(model.request().unwrap().existing_data, ExistingData::Unexpected);
+}
