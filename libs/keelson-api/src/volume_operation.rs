@@ -11,6 +11,8 @@ pub use crate::node_operation::{COMPLETE, FAILED, PROGRESSING};
 /// Reason of a condition: the volume's node has reported an error. It is not repeated in the object, because it can
 /// name the bucket and its account.
 pub const NODE_ERROR: &str = "NodeError";
+/// Reason of `Progressing`: the API server refuses a write, as for a quota.
+pub const WRITE_REFUSED: &str = "WriteRefused";
 
 /// The spec of a namespaced kind that is carried out once, for one PersistentVolumeClaim.
 pub trait VolumeOperation: CustomKind<Status: PartialEq> {

@@ -19,7 +19,7 @@ use api::{Object as _, ObjectKey};
 use client::{Cache, Client, DeleteParams, EventRecorder, EventType, ListParams, TypedObject};
 use controller::{Action, Error};
 use jiff::{SignedDuration, Timestamp};
-use keelson_api::volume_operation::{Phase, Summary, VolumeOperation};
+use keelson_api::volume_operation::{Phase, Summary, VolumeOperation, WRITE_REFUSED};
 
 use crate::persistent_volume::copy;
 use kube_controller_manager_shared::cached_pod::CachedPod;
@@ -158,7 +158,7 @@ impl<K: Operation> OperationController<K> {
         for change in plan.changes {
             if let Err(error) = self.apply(change).await {
                 if error.is_forbidden() || error.is_invalid() {
-                    let state = State::Blocked("WriteRefused", error.to_string());
+                    let state = State::Blocked(WRITE_REFUSED, error.to_string());
                     self.report(object, object.status.clone(), &state).await?;
                 }
                 return Err(error);

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail, ensure};
 use diagnosis::{Check, Report, Scope, VolumeSummary};
 use jiff::Timestamp;
-use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::system::{output, report};
 
 use super::format::size;
@@ -39,6 +39,27 @@ pub async fn run(api: &ApiClient, arguments: &ListArguments) -> Result<()> {
 
 /// Prints nothing for a cluster without volumes. Returns the number of problems.
 pub async fn report_status(api: &ApiClient) -> usize {
+    report_volumes(api).await + report_stuck_objects(api).await
+}
+
+async fn report_stuck_objects(api: &ApiClient) -> usize {
+    let mut lines = match super::stuck::find(api).await {
+        Ok(lines) => lines,
+        Err(error) if status_code(&error) == Some(403) => {
+            output::line("not checked: VolumeBackups, VolumeRestores and VolumeMoves (permission denied)");
+            return 0;
+        }
+        Err(error) => vec![format!("cannot list the objects that act on volumes: {error:#}")],
+    };
+    let count = lines.len();
+    if count > 0 {
+        lines.truncate(MAX_STATUS_PROBLEMS);
+        output::line(format_args!("\n{}", problems::printable(&lines).trim_end()));
+    }
+    count
+}
+
+async fn report_volumes(api: &ApiClient) -> usize {
     let diagnosis = match read(api, "").await {
         Ok(diagnosis) => diagnosis,
         Err(error) => {

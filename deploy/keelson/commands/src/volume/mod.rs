@@ -12,6 +12,7 @@ mod relocate;
 mod repositories;
 mod restore;
 mod retention;
+mod stuck;
 mod verify;
 
 use anyhow::Result;
