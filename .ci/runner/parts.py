@@ -65,7 +65,7 @@ STORE_SIMULATION = "binary_id(=raft::members)"
 SIMULATIONS = any_of(
     STORE_SIMULATION,
     "binary(=simulation) & test(/^simulation_/)",
-    "test(/^(scheduler|peers|fencing)::simulation::/)",
+    "test(/^(scheduler|peers|fencing|operations)::simulation::/)",
     "test(/fast_failover::tests::simulation_/)",
 )
 # Huge objects, hundreds of containers and runtimes that hang.
@@ -90,6 +90,8 @@ MAIN_FILES = (
     *(".ci/go-linted", ".ci/ruff.toml", ".ci/run", ".ci/runner/lint.py", ".ci/runner/tests", ".ci/unlinted"),
     "integration-tests/benchmarks",
 )
+# What the `keelson` executable has outside of deploy/keelson.
+HOST_CRATES = ("agent", "libs/keelson-host")
 TESTS = "integration-tests/tests"
 # Its subdirectories belong to one part each, except for the manual's.
 HOST_TESTS = (f"{TESTS}/systemd/*.*", f"{TESTS}/systemd/manual")
@@ -115,6 +117,7 @@ FULL: dict[str, Part] = {
         files=(f"{TESTS}/cluster", f"{TESTS}/clients"),
         covers=(
             *("apiserver", "gateway", "kube-proxy", "kubelet", "deploy/grafana", "deploy/keelson", "deploy/prometheus"),
+            *("libs/keelson-api", "libs/keelson-host"),
             *("libs/check-pod", "libs/diagnosis", "libs/local-volumes", "libs/volume-backup", "libs/volume-planning"),
         ),
     ),
@@ -138,7 +141,7 @@ FULL: dict[str, Part] = {
         ),
         files=(*HOST_TESTS, f"{TESTS}/systemd/migration/mod.rs", "docs", "README.md", "deploy/README.md"),
         covers=(
-            *("agent", "deploy", "libs/daemon", "libs/keelson-api", "libs/keelson-host"),
+            *(*HOST_CRATES, "deploy", "libs/daemon", "libs/keelson-api"),
             *("libs/local-volumes", "libs/volume-backup", "libs/volume-planning"),
         ),
     ),
@@ -217,7 +220,7 @@ FULL: dict[str, Part] = {
         env={"KEELSON_CASES": "200", "SIMULATION_MINUTES": "10"},
         files=("apiserver/raft/tests", f"{TESTS}/simulation"),
         covers=(
-            *("agent/src/fencing", "apiserver/raft", "apiserver/store", "controller-manager"),
+            *("agent", "apiserver/raft", "apiserver/store", "controller-manager"),
             *("kube-proxy", "scheduler"),
         ),
     ),
@@ -229,7 +232,7 @@ FULL: dict[str, Part] = {
         ),
         ignored=True,
         files=HOST_TESTS,
-        covers=("apiserver/raft", "apiserver/store", "deploy", "proto"),
+        covers=(*HOST_CRATES, "apiserver/raft", "apiserver/store", "deploy", "proto"),
     ),
     "migration": Part(
         MIGRATION,
@@ -243,7 +246,7 @@ FULL: dict[str, Part] = {
             "docs/install/migrate-from-kubeadm.md",
             "docs/install/switch-components.md",
         ),
-        covers=("apiserver/src", "controller-manager", "deploy/keelson", "kubelet", "libs/migration"),
+        covers=(*HOST_CRATES, "apiserver/src", "controller-manager", "deploy/keelson", "kubelet", "libs/migration"),
     ),
     "lifecycle": Part(
         LIFECYCLE,
@@ -251,7 +254,7 @@ FULL: dict[str, Part] = {
         new_seed=True,
         optimized=True,
         files=(*HOST_TESTS, f"{TESTS}/systemd/lifecycle"),
-        covers=("apiserver/raft", "deploy", "libs/client", "libs/daemon"),
+        covers=(*HOST_CRATES, "apiserver/raft", "deploy", "libs/client", "libs/daemon"),
     ),
     "kernel": Part(
         KERNEL,
@@ -271,7 +274,7 @@ FULL: dict[str, Part] = {
         packages="platforms",
         ignored=True,
         files=(*HOST_TESTS, f"{TESTS}/systemd/platforms"),
-        covers=("deploy/keelson", "deploy/packages", "kubelet"),
+        covers=(*HOST_CRATES, "deploy/keelson", "deploy/packages", "kubelet"),
     ),
 }
 

@@ -14,6 +14,7 @@ use daemon::failure_log::FailureLog;
 use egress::failure_latch::FailureLatch;
 use endpoints::flowcontrol::defaults;
 use jiff::Timestamp;
+use keelson_api::names::{ADMINISTRATORS_GROUP, LOCAL_PROVISIONER};
 use kinds::{allocators, ip};
 use registry::{AuthorizedRequest, Registry};
 use serde_json::{Value, json};
@@ -48,8 +49,6 @@ const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 const STORAGE_MARK: &str = "keelson.dev/storage-class";
 /// Annotation on `kube-system`: the administrators' binding has been created.
 const ADMINISTRATORS_MARK: &str = "keelson.dev/administrators";
-/// The group in administrator certificates, and the name of its ClusterRoleBinding.
-const ADMINISTRATORS: &str = "keelson:administrators";
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// Same period as upstream's service allocation repair.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(180);
@@ -281,12 +280,12 @@ impl Bootstrap<'_> {
         }
         let group = "rbac.authorization.k8s.io";
         let binding = json!({
-            "metadata": {"name": ADMINISTRATORS},
+            "metadata": {"name": ADMINISTRATORS_GROUP},
             "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": "cluster-admin"},
-            "subjects": [{"apiGroup": group, "kind": "Group", "name": ADMINISTRATORS}],
+            "subjects": [{"apiGroup": group, "kind": "Group", "name": ADMINISTRATORS_GROUP}],
         });
         self.ensure((group, "v1", "clusterrolebindings"), binding).await?;
-        self.mark(ADMINISTRATORS_MARK, ADMINISTRATORS).await
+        self.mark(ADMINISTRATORS_MARK, ADMINISTRATORS_GROUP).await
     }
 
     /// Whether `kube-system` has the annotation that records a one-time step.
@@ -323,7 +322,7 @@ impl Bootstrap<'_> {
         if classes.entries.is_empty() {
             let class = json!({
                 "metadata": {"name": "standard", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
-                "provisioner": "keelson.dev/node-folder",
+                "provisioner": LOCAL_PROVISIONER,
                 "reclaimPolicy": "Delete",
                 "volumeBindingMode": "WaitForFirstConsumer",
                 "allowVolumeExpansion": true,

@@ -12,6 +12,7 @@ use api::networking::v1::{Ingress, IngressClass};
 use api::{GroupVersionResource, Object, ObjectKey};
 use client::{Cache, Client, CustomObject, Informer, ListParams};
 use daemon::Shutdown;
+pub(crate) use keelson_api::names::GATEWAY_ANNOTATION;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -25,8 +26,6 @@ use crate::gateways::objects::{
 };
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-/// On the Service that provides a Gateway's addresses: the Gateway's name.
-pub(crate) const GATEWAY_ANNOTATION: &str = "gateway.keelson.dev/gateway";
 
 /// Collects the changes since the last reconcile. Clones share the state.
 #[derive(Clone, Debug, Default)]

@@ -15,6 +15,7 @@ use client::{Api, Client, Event, Informer, ListParams, ResourcePath};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use daemon::health::DaemonStatus;
+use keelson_api::names::{GATEWAY_LEASE_LABEL, PORTS_TAKEN_ANNOTATION};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::watch;
@@ -27,9 +28,6 @@ use crate::reconciler::DesiredStatuses;
 use crate::status_budget::{StatusBudget, StatusWrite};
 
 const LEASE_NAMESPACE: &str = "kube-system";
-const GATEWAY_LEASE_LABEL: &str = "keelson.dev/gateway";
-/// On a gateway's Lease: the ports that are in use by something else on its node.
-const PORTS_TAKEN_ANNOTATION: &str = "keelson.dev/ports-taken";
 /// The Service that gives Ingresses their own address.
 const SERVICE_NAME: &str = "keelson-gateway";
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);

@@ -11,6 +11,7 @@ use api::quantity::Quantity;
 use api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use api::{Object, ObjectKey};
 use client::Event;
+use keelson_api::names::LOCAL_PROVISIONER;
 use predicates::node::NodeLabelsRef;
 use predicates::volume::{capacity_bytes, class_of_claim, find_best_match, is_accessible_from, requested_bytes};
 
@@ -473,7 +474,7 @@ impl VolumeCache {
 fn is_local_copy(claim: &PersistentVolumeClaim, class: &StorageClass) -> bool {
     let source = claim.spec.as_ref().and_then(|spec| spec.data_source.as_ref());
     let source = source.map(|it| (it.api_group.as_deref().unwrap_or_default(), it.kind.as_str()));
-    class.provisioner == "keelson.dev/node-folder"
+    class.provisioner == LOCAL_PROVISIONER
         && matches!(
             source,
             Some(("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot"))

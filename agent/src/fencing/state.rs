@@ -7,6 +7,8 @@ use api::Object;
 use api::core::v1::{ConfigMap, Node, Pod, Taint};
 use api::meta::Time;
 use api::storage::v1::VolumeAttachment;
+pub(super) use keelson_api::names::NODE_LOST as LOST;
+pub(super) use keelson_api::names::SHUTDOWN_ANNOTATION;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
 use keelson_host::cluster::config_store::digest;
 use keelson_host::config::fencing::FencingSettings;
@@ -17,14 +19,10 @@ use super::plan::{self, FencingRecord, NodeState, Observed, OutOfService, Step};
 pub(super) const NODES: &str = "/api/v1/nodes";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const CONFIG_MAP: &str = "keelson-fencing";
-/// The controller manager's taint and label. A node can set its own labels, so only the taint is trusted.
-pub(super) const LOST: &str = "node.keelson.dev/lost";
 /// Makes the nodes with our taint selectable.
 pub(super) const FENCED_LABEL: &str = "node.keelson.dev/fenced";
 pub(super) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const TAINT_PREFIX: &str = "fenced-";
-/// The kubelet writes its boot ID here when its host shuts down in order.
-pub(super) const SHUTDOWN_ANNOTATION: &str = "node.keelson.dev/shutdown";
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, HashSet};
 use api::features::Feature;
 use api::{Error, FieldError, GroupKind};
 use async_trait::async_trait;
+pub use keelson_api::names::ENFORCE_DRA_AUTHORIZATION;
 use registry::admission::AdmissionRequest;
 use serde_json::Value;
 use types::access::{Authorizer, RequestAttributes, UserInfo};
@@ -15,8 +16,6 @@ use super::{AdmissionPlugin, PluginContext};
 
 const GROUP: &str = "resource.k8s.io";
 const GATE: Feature = Feature::DRAResourceClaimGranularStatusAuthorization;
-/// The annotation on `kube-system` with which a cluster enforces the check, whether or not the gate is named.
-pub const ENFORCE_DRA_AUTHORIZATION: &str = "keelson.dev/enforce-dra-authorization";
 
 pub(super) struct ClaimStatusAuthorization;
 

@@ -6,6 +6,10 @@ use access::authz::node::node_of;
 use access::authz::{gateway, kube_proxy};
 use api::{At, Error};
 use async_trait::async_trait;
+use keelson_api::names::{
+    BACKUP_STATUS_ANNOTATION, COPIED_AT_ANNOTATION, COPY_ERROR_ANNOTATION, MOVE_STATUS_ANNOTATION,
+    RESTORE_STATUS_ANNOTATION, VOLUME_NODE_LABEL,
+};
 use registry::admission::{AdmissionOperation, AdmissionRequest};
 use serde_json::Value;
 use types::field::{list, text};
@@ -489,11 +493,11 @@ fn claim_status(node: &str, request: &AdmissionRequest<'_>, claim: &Value) -> Re
 }
 
 const VOLUME_REPORTS: [&str; 5] = [
-    "keelson.dev/backup-status",
-    "keelson.dev/copied-at",
-    "keelson.dev/copy-error",
-    "keelson.dev/move-status",
-    "keelson.dev/restore-status",
+    BACKUP_STATUS_ANNOTATION,
+    COPIED_AT_ANNOTATION,
+    COPY_ERROR_ANNOTATION,
+    MOVE_STATUS_ANNOTATION,
+    RESTORE_STATUS_ANNOTATION,
 ];
 /// Half of what an object's annotations may hold, which leaves room to request a backup, restore or move. The
 /// kubelet shortens each error to 4 KiB, which escaping can multiply; those of earlier releases do not.
@@ -508,7 +512,7 @@ fn volume_report_bytes(volume: &Value) -> usize {
 /// A kubelet reports its work on a local volume in annotations of the PersistentVolume.
 fn volume_report(node: &str, request: &AdmissionRequest<'_>, volume: &Value) -> Result<(), Error> {
     // The authorizer may not know yet that the volume has moved.
-    if volume["metadata"]["labels"]["keelson.dev/node"] != node {
+    if volume["metadata"]["labels"][VOLUME_NODE_LABEL] != node {
         return Err(forbidden(request, format!("the volume is not on node {node:?}")));
     }
     // Reports that are too large already may shrink.

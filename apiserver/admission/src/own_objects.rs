@@ -6,10 +6,10 @@
 
 use access::authz::agent::{CONTROL_PLANE_AGENTS, node_of_agent};
 use access::authz::{SUPERUSERS, gateway, kube_proxy};
+use keelson_api::names::ADMINISTRATORS_GROUP;
 use registry::admission::{AdmissionOptions, AdmissionRequest};
 use types::access::{RequestAttributes, UserInfo};
 
-const ADMINISTRATORS: &str = "keelson:administrators";
 const GATEWAY_USER: &str = "system:keelson-gateway";
 /// The field manager with which `keelson` annotates the namespace `kube-system`.
 const FIELD_MANAGER: &str = "keelson";
@@ -26,7 +26,7 @@ pub(crate) fn is_exempt(request: &AdmissionRequest<'_>) -> bool {
 }
 
 fn is_own_write(request: &RequestAttributes, user: &UserInfo, field_manager: &str) -> bool {
-    let is_administrator = user.in_group(ADMINISTRATORS) || user.in_group(SUPERUSERS);
+    let is_administrator = user.in_group(ADMINISTRATORS_GROUP) || user.in_group(SUPERUSERS);
     if request.group == OWN_GROUP {
         return is_administrator || node_of_agent(user).is_some();
     }
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn only_keelsons_own_writes_are_exempt() {
-        let administrator = ("jane", ADMINISTRATORS);
+        let administrator = ("jane", ADMINISTRATORS_GROUP);
         let proxy = ("system:kube-proxy", "");
         let gateway = (GATEWAY_USER, "");
         let agent = ("system:keelson-agent:one", CONTROL_PLANE_AGENTS);

@@ -4,6 +4,7 @@ use api::At;
 use api::enums::values;
 use api::names;
 use jiff::Timestamp;
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_NODE_LABEL};
 use serde_json::{Value, json};
 use types::field::{ErrorList, FieldCursor, IMMUTABLE, default, default_zero, ensure, semantically_equal, set, text};
 use types::meta;
@@ -313,9 +314,9 @@ fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
 fn is_relocation(new: &Value, old: &Value) -> bool {
     let node_of = |volume: &'_ Value| {
         let metadata = &volume["metadata"];
-        let is_built_in = metadata["annotations"]["pv.kubernetes.io/provisioned-by"] == "keelson.dev/node-folder"
+        let is_built_in = metadata["annotations"]["pv.kubernetes.io/provisioned-by"] == LOCAL_PROVISIONER
             && volume["spec"]["local"].is_object();
-        let node = metadata["labels"]["keelson.dev/node"].as_str();
+        let node = metadata["labels"][VOLUME_NODE_LABEL].as_str();
         node.filter(|_| is_built_in).map(str::to_owned)
     };
     matches!((node_of(old), node_of(new)), (Some(from), Some(to)) if from != to)

@@ -18,6 +18,7 @@ use api::meta::{ObjectMeta, OwnerReference};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, CustomObject, DeleteParams, Event, EventRecorder, EventType, Informer, ListParams};
 use controller::{Action, Error, Queue};
+use keelson_api::names::GATEWAY_ANNOTATION;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -28,8 +29,6 @@ use kube_controller_manager_shared::ingress_informers::{GROUP, GatewaySpec, Ingr
 use kube_controller_manager_shared::semantic;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup};
 
-/// Holds the Gateway's name on the Services created here. The gateways find them by it.
-const GATEWAY_ANNOTATION: &str = "gateway.keelson.dev/gateway";
 /// List the keys that were copied from `spec.infrastructure`, so that they can be removed again.
 const COPIED_LABELS: &str = "gateway.keelson.dev/infrastructure-labels";
 const COPIED_ANNOTATIONS: &str = "gateway.keelson.dev/infrastructure-annotations";

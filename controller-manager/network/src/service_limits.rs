@@ -6,14 +6,13 @@ use api::discovery::v1::EndpointSlice;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, Event};
 use controller::{Action, Error};
+use keelson_api::names::SERVICE_PROXY_ANNOTATION;
 
 use super::endpoint_budget::write_limit_condition;
 use kube_controller_manager_shared::setup::{ControllerSetup, NAMESPACE};
 
 const CONDITION: &str = "ProxyRulesRejected";
 const WORKERS: usize = 2;
-/// On the namespace kube-system, with the value `false` if kube-proxy does not implement Services.
-const SERVICE_PROXY_ANNOTATION: &str = "keelson.dev/service-proxy";
 
 fn turns_limits_off(namespace: &Namespace) -> bool {
     let annotation = namespace.annotations().get(SERVICE_PROXY_ANNOTATION);

@@ -10,11 +10,10 @@ use std::sync::Arc;
 use api::Object;
 use api::core::v1::{Node, Service};
 use api::discovery::v1::EndpointSlice;
+use keelson_api::names::POOL_ANNOTATION;
 
 use crate::cache::node_network_info;
 
-/// Marks Services whose IPs come from the cluster's own pool. Other IPs are announced by whatever assigned them.
-const FROM_POOL: &str = "keelson.dev/load-balancer-pool";
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// A node that may announce an IP.
@@ -137,7 +136,7 @@ fn is_ready(node: &Node) -> bool {
 /// The load balancer IPs that packets still carry when they arrive here.
 pub(super) fn addresses(service: &Service) -> Vec<IpAddr> {
     let is_balanced = service.spec.as_ref().and_then(|s| s.type_.as_deref()) == Some("LoadBalancer");
-    if !is_balanced || !service.annotations().contains_key(FROM_POOL) {
+    if !is_balanced || !service.annotations().contains_key(POOL_ANNOTATION) {
         return Vec::new();
     }
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
@@ -185,7 +184,7 @@ mod tests {
     }
 
     fn service(policy: &str, ingress: Value) -> Arc<Service> {
-        let service = json!({"metadata": {"namespace": "default", "name": "web", "annotations": {FROM_POOL: ""}},
+        let service = json!({"metadata": {"namespace": "default", "name": "web", "annotations": {POOL_ANNOTATION: ""}},
             "spec": {"type": "LoadBalancer", "externalTrafficPolicy": policy}, "status": {"loadBalancer": {"ingress": [ingress]}}});
         Arc::new(Service::from_value(service).unwrap())
     }

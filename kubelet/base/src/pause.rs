@@ -6,11 +6,9 @@
 
 use crate::image_archive::{BuiltinImage, ImportError};
 use crate::runtime::CriClient;
+pub use keelson_api::names::PAUSE_IMAGE as IMAGE;
 use std::io::{self, Write};
 use std::path::Path;
-
-/// Must match containerd's `sandbox_image`.
-pub const IMAGE: &str = "keelson.dev/pause:1";
 
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 compile_error!("the pause program is written for x86_64 and aarch64; write it for this architecture, too");

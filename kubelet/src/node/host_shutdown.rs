@@ -6,13 +6,12 @@ use std::time::Duration;
 use api::Object as _;
 use api::core::v1::Node;
 use client::{Client, Patch};
+use keelson_api::names::SHUTDOWN_ANNOTATION;
 use serde_json::json;
 use tokio::process::Command;
 
 use super::machine_info::system_info;
 
-/// The value is the ID of the boot that ended, so it has no effect in a later one, whatever kubelet runs then.
-const ANNOTATION: &str = "node.keelson.dev/shutdown";
 /// The API may stay down, as when a whole cluster is switched off.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,7 +27,7 @@ async fn is_host_stopping() -> bool {
 }
 
 async fn write(client: &Client, node: &str, boot_id: Option<String>, retry_interval: Duration) {
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: boot_id}}}));
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {SHUTDOWN_ANNOTATION: boot_id}}}));
     let nodes = client.api::<Node>();
     while nodes.patch("", node, "", &patch).await.is_err() {
         tokio::time::sleep(retry_interval).await;
@@ -37,7 +36,7 @@ async fn write(client: &Client, node: &str, boot_id: Option<String>, retry_inter
 
 /// Call when the kubelet starts, because `systemctl soft-reboot` keeps the boot ID.
 pub(crate) async fn withdraw(client: Client, node: Node) {
-    if node.annotations().contains_key(ANNOTATION) {
+    if node.annotations().contains_key(SHUTDOWN_ANNOTATION) {
         write(&client, node.name(), None, WITHDRAW_RETRY_INTERVAL).await;
     }
 }

@@ -6,12 +6,10 @@
 use api::Object as _;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use jiff::{SignedDuration, Timestamp};
+pub use keelson_api::names::TRACKS_CREATION_ANNOTATION as TRACKED;
 
 /// The type of the claim's condition.
 pub const CONDITION: &str = local_volumes::state::CREATED_CONDITION;
-/// On a Node, indicates that its kubelet writes the condition. The provisioner copies it to new volumes; on those, a
-/// missing condition proves that they were never used.
-pub const TRACKED: &str = "keelson.dev/tracks-volume-creation";
 /// A volume is provisioned for a pod that is being scheduled, so its first mount follows within this time.
 const FIRST_MOUNT: SignedDuration = SignedDuration::from_mins(10);
 

@@ -6,6 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt, stream};
 use jiff::Timestamp;
+use keelson_api::names::ACME_SERVER_ANNOTATION;
 use serde_json::Value;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
@@ -22,7 +23,7 @@ const DAY: i64 = 86_400;
 const NOTICE: i64 = 14 * DAY;
 /// Rotating the CA involves every node and kubeconfig.
 const CA_NOTICE: i64 = 90 * DAY;
-const ISSUER_ANNOTATIONS: [&str; 2] = ["gateway.keelson.dev/acme-server", "cert-manager.io/certificate-name"];
+const ISSUER_ANNOTATIONS: [&str; 2] = [ACME_SERVER_ANNOTATION, "cert-manager.io/certificate-name"];
 const MAX_SECRET_LOOKUPS: usize = 100;
 
 /// The remaining seconds of each certificate in a PEM bundle.

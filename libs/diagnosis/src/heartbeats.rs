@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
+use keelson_api::names::PROBLEM_ANNOTATION;
 use serde_json::Value;
 
 use crate::json::Json;
 use crate::source::{Collection, Reader};
 
-const PROBLEM_ANNOTATION: &str = "keelson.dev/problem";
 const LEASES: Collection<'_> = Collection::cluster("coordination.k8s.io/v1", "Lease", "leases");
 
 /// Any node can write these, so their text is untrusted.

@@ -1,11 +1,9 @@
 //! What a node's agent reports about its systemd units. It tells a failure from a disabled unit or a closed port.
 
+pub use keelson_api::names::NODE_REPORT_ANNOTATION as REPORT_ANNOTATION;
 use serde_json::Value;
 
 use crate::json::Json;
-
-/// On a Node: its agent's report.
-pub const REPORT_ANNOTATION: &str = "keelson.dev/config";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]

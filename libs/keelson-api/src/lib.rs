@@ -6,6 +6,7 @@
 
 mod conditions;
 mod definition;
+pub mod names;
 pub mod node_agent;
 pub mod node_operation;
 mod schema;

@@ -57,7 +57,7 @@ impl VolumeOperation for VolumeBackupSpec {
 
 /// What to back up. Only `ttlSecondsAfterFinished` can be changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "self.claimName == oldSelf.claimName", "message": "claimName is immutable"},
 ]))]

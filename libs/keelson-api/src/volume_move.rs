@@ -65,7 +65,7 @@ impl VolumeOperation for VolumeMoveSpec {
 
 /// What to move, and where. Only `cancel` and `ttlSecondsAfterFinished` can be changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "self.claimName == oldSelf.claimName", "message": "claimName is immutable"},
     {"rule": "self.nodeName == oldSelf.nodeName", "message": "nodeName is immutable"},

@@ -56,7 +56,7 @@ impl VolumeOperation for VolumeRestoreSpec {
 
 /// What to restore, and where. Only `cancel` and `ttlSecondsAfterFinished` can be changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "self.claimName == oldSelf.claimName", "message": "claimName is immutable"},
     {"rule": "self.source == oldSelf.source", "message": "source is immutable"},
@@ -100,7 +100,7 @@ pub struct VolumeRestoreSpec {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "has(self.volumeBackupName) != has(self.backup)", "message": "set either volumeBackupName or backup"},
 ]))]
@@ -116,7 +116,7 @@ pub struct RestoreSource {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Overwrite {
     /// The restore does not start after this time, and deletes no data that has changed after it, so an old manifest or
     /// a restored cluster does no harm. At most 24 hours after the object's creation.

@@ -1,6 +1,7 @@
 //! The state of a volume's backups.
 
 use jiff::Timestamp;
+use keelson_api::names::BACKUP_STATUS_ANNOTATION;
 use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
@@ -39,7 +40,7 @@ pub struct BackupStatus {
 }
 
 impl JsonAnnotation for BackupStatus {
-    const KEY: &'static str = "keelson.dev/backup-status";
+    const KEY: &'static str = BACKUP_STATUS_ANNOTATION;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,15 +9,13 @@ pub mod state;
 
 use std::borrow::Cow;
 
+pub use keelson_api::names::LOCAL_PROVISIONER as PROVISIONER;
+pub use keelson_api::names::VOLUME_NODE_LABEL as NODE_LABEL;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// The built-in provisioner's name in a StorageClass.
-pub const PROVISIONER: &str = "keelson.dev/node-folder";
 /// The annotation in which a PersistentVolume names its provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// The label with a volume's node, by which the kubelet finds it.
-pub const NODE_LABEL: &str = "keelson.dev/node";
 /// The Node annotation with the directory of its volumes.
 pub const VOLUMES_DIRECTORY: &str = "keelson.dev/volumes";
 /// A volume has this annotation from the start of a move to its end.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use keelson_api::names::MOVE_STATUS_ANNOTATION;
 use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
@@ -78,7 +79,7 @@ pub struct MoveStatus {
 }
 
 impl JsonAnnotation for MoveStatus {
-    const KEY: &'static str = "keelson.dev/move-status";
+    const KEY: &'static str = MOVE_STATUS_ANNOTATION;
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use keelson_api::names::RESTORE_STATUS_ANNOTATION;
 use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
@@ -60,7 +61,7 @@ pub struct RestoreStatus {
 }
 
 impl JsonAnnotation for RestoreStatus {
-    const KEY: &'static str = "keelson.dev/restore-status";
+    const KEY: &'static str = RESTORE_STATUS_ANNOTATION;
 }
 
 impl RestoreRequest {

@@ -1,18 +1,14 @@
 //! Permissions of keelson-agent on every node. They are not in a role, because RBAC cannot name the requester's own
 //! node, and because a role would outlast a rollback to API servers that do not refuse the agents of removed nodes.
 
+pub use keelson_api::names::CONTROL_PLANE_AGENTS_GROUP as CONTROL_PLANE_AGENTS;
+use keelson_api::names::{AGENT_USER_PREFIX, AGENTS_GROUP};
 use types::access::{RequestAttributes, UserInfo};
-
-/// Followed by the node name.
-const USER_PREFIX: &str = "system:keelson-agent:";
-const WORKER_AGENTS: &str = "keelson:agents";
-/// It has further permissions through roles.
-pub const CONTROL_PLANE_AGENTS: &str = "keelson:control-plane-agents";
 
 /// The node name, if the user is an agent.
 pub fn node_of_agent(user: &UserInfo) -> Option<&str> {
-    let node = user.name.strip_prefix(USER_PREFIX)?;
-    let is_agent = user.in_group(WORKER_AGENTS) || user.in_group(CONTROL_PLANE_AGENTS);
+    let node = user.name.strip_prefix(AGENT_USER_PREFIX)?;
+    let is_agent = user.in_group(AGENTS_GROUP) || user.in_group(CONTROL_PLANE_AGENTS);
     (is_agent && !node.is_empty()).then_some(node)
 }
 
@@ -59,11 +55,11 @@ mod tests {
     #[test]
     fn agent_needs_both_its_name_and_its_group() {
         for (name, group, expected) in [
-            ("system:keelson-agent:one", WORKER_AGENTS, Some("one")),
+            ("system:keelson-agent:one", AGENTS_GROUP, Some("one")),
             ("system:keelson-agent:one", CONTROL_PLANE_AGENTS, Some("one")),
             ("system:keelson-agent:one", "system:nodes", None),
-            ("system:keelson-agent:", WORKER_AGENTS, None),
-            ("system:node:one", WORKER_AGENTS, None),
+            ("system:keelson-agent:", AGENTS_GROUP, None),
+            ("system:node:one", AGENTS_GROUP, None),
         ] {
             assert_eq!(node_of_agent(&user(name, group)), expected, "{name} in {group}");
         }
@@ -71,7 +67,7 @@ mod tests {
 
     #[test]
     fn agent_reaches_only_its_own_node_and_the_configuration() {
-        let agent = user("system:keelson-agent:one", WORKER_AGENTS);
+        let agent = user("system:keelson-agent:one", AGENTS_GROUP);
         for (verb, target, expected) in [
             ("watch", "keelson.dev/nodeagents//one/", true),
             ("update", "keelson.dev/nodeagents//one/status", true),
@@ -98,7 +94,7 @@ mod tests {
                 ..RequestAttributes::for_resource(verb, (parts[0], "v1", parts[1])).named(parts[2], parts[3])
             };
             assert_eq!(allows(&agent, &request), expected, "{verb} {target}");
-            assert!(!allows(&user("jane", WORKER_AGENTS), &request), "{verb} {target}");
+            assert!(!allows(&user("jane", AGENTS_GROUP), &request), "{verb} {target}");
         }
     }
 }

@@ -2,10 +2,9 @@
 //! gain the cluster through it. It may read only TLS Secrets, and write only gateway Leases in `kube-system`, which
 //! also holds the control plane's.
 
+pub(crate) use keelson_api::names::GATEWAYS_GROUP as GATEWAYS;
 use types::access::{RequestAttributes, UserInfo};
 
-/// The group in gateway client certificates.
-pub(crate) const GATEWAYS: &str = "keelson:gateways";
 /// The Secret type for host certificates.
 const TLS: &str = "kubernetes.io/tls";
 const LEASES: &str = "keelson-gateway-";

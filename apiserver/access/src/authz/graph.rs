@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use api::At;
+use keelson_api::names::LOCAL_PROVISIONER;
 use serde_json::Value;
 use types::field::{list, text};
 
@@ -14,7 +15,6 @@ type NamespacedKey = (String, String);
 
 const CLAIMS: &str = "persistentvolumeclaims";
 const PROVISIONED_BY: &str = "/metadata/annotations/pv.kubernetes.io~1provisioned-by";
-const LOCAL_PROVISIONER: &str = "keelson.dev/node-folder";
 const MIRROR: &str = "/metadata/annotations/kubernetes.io~1config.mirror";
 
 /// Which pods are bound to which node, and which objects each pod references.

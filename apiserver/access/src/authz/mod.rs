@@ -23,6 +23,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use daemon::Shutdown;
+pub use keelson_api::names::API_SERVERS_GROUP as APISERVERS;
 use store::{Store, StoreError};
 use types::access::{AuthorizationDecision, Authorizer, RequestAttributes, UserInfo};
 
@@ -34,8 +35,6 @@ use webhook::WebhookAuthorizer;
 
 /// The group whose members have all permissions regardless of roles.
 pub const SUPERUSERS: &str = "system:masters";
-/// The group of API servers, which have unrestricted access to each other and to kubelets.
-pub const APISERVERS: &str = "keelson:apiservers";
 /// How long a denied kubelet request waits for the graph to catch up before one retry.
 const GRAPH_CATCH_UP_DELAY: Duration = Duration::from_millis(20);
 

@@ -2,6 +2,7 @@
 //! `plugin/pkg/auth/authorizer/node`.
 
 use async_trait::async_trait;
+use keelson_api::names::VOLUME_NODE_LABEL;
 use parking_lot::RwLock;
 use types::access::{AuthorizationDecision, Authorizer, RequestAttributes, UserInfo};
 use types::field::list;
@@ -201,7 +202,7 @@ fn is_of_own_volumes(node: &str, a: &RequestAttributes) -> bool {
     let selector = api::labels::Selector::parse(&a.label_selector).unwrap_or_default();
     matches!(a.verb.as_str(), "list" | "watch" | "deletecollection")
         && a.subresource.is_empty()
-        && selector.exact("keelson.dev/node") == Some(node)
+        && selector.exact(VOLUME_NODE_LABEL) == Some(node)
 }
 
 /// kube-controller-manager puts only the passwords of the node's own volumes in this Secret.

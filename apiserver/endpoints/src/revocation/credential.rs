@@ -8,6 +8,7 @@ use access::authz::node::node_of;
 use api::Error;
 use daemon::http::TlsPeer;
 use http::HeaderMap;
+use keelson_api::names::REMOVED_NODE_PREFIX;
 use rustls_pki_types::CertificateDer;
 use store::ReadAt;
 use types::access::{Credentials, UserInfo};
@@ -17,9 +18,6 @@ use types::objects;
 use crate::http::ServerState;
 use crate::http::body::Request;
 
-/// `keelson node remove` creates a ValidatingAdmissionPolicyBinding with this prefix and the node's name, and a join
-/// deletes it. A missing Node is no sign of removal: a kubelet creates its own, and again after `kubectl delete node`.
-const REMOVAL_PREFIX: &str = "keelson-removed-";
 /// In the token of a pod, its node.
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
@@ -114,7 +112,7 @@ async fn refuse_if_removed(state: &ServerState, node: &str) -> Result<(), Error>
         "admissionregistration.k8s.io",
         "validatingadmissionpolicybindings",
         "",
-        &format!("{REMOVAL_PREFIX}{node}"),
+        &format!("{REMOVED_NODE_PREFIX}{node}"),
     );
     // The second read is for a host that has just joined again through another server.
     for consistency in [ReadAt::Any, ReadAt::Latest] {

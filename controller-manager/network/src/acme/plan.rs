@@ -8,14 +8,13 @@ use api::{Object as _, ObjectKey};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use jiff::{SignedDuration, Timestamp};
+pub(crate) use keelson_api::names::ACME_SERVER_ANNOTATION;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{GeneralName, ParsedExtension};
 
 use super::desired::DesiredCertificate;
 
-/// Set to the CA's directory URL on Secrets that this controller manages. Other Secrets are never touched.
-pub(crate) const ACME_SERVER_ANNOTATION: &str = "gateway.keelson.dev/acme-server";
 /// Doubles with each attempt. CAs block a host for an hour after five failures within one.
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_mins(5);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_hours(24);

@@ -14,6 +14,7 @@ use api::core::v1::{ConfigMap, LoadBalancerIngress, LoadBalancerStatus, Node, Se
 use api::{Object, ObjectKey};
 use client::{Client, Event, EventRecorder, EventType, ListParams};
 use controller::{Action, Error};
+use keelson_api::names::POOL_ANNOTATION;
 
 use super::service_pods::enqueue_service;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup};
@@ -21,8 +22,6 @@ use pool::AddressPool;
 
 /// Upstream's finalizer: keeps the Service until its address is released.
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
-/// Marks Services with an address from the pool, for kube-proxy.
-const POOL_ANNOTATION: &str = "keelson.dev/load-balancer-pool";
 /// Selects this pool when another load balancer handles the Services without a class.
 const LOAD_BALANCER_CLASS: &str = "keelson.dev/load-balancer";
 const SETTINGS_CONFIG_MAP: (&str, &str) = ("kube-system", "load-balancing");

@@ -15,6 +15,7 @@ use api::{ByteString, Object, ObjectKey};
 use client::{Cache, Client, DeleteParams};
 use controller::{Action, Error};
 use jiff::{SignedDuration, Timestamp};
+use keelson_api::names::REMOVED_NODE_PREFIX;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::node_heartbeats::NodeHeartbeats;
@@ -215,7 +216,7 @@ fn lease_time_left(lease: &Lease, silence: Duration) -> Duration {
 async fn unblock_node(client: &Client, node: &str) -> Result<(), Error> {
     for resource in ["validatingadmissionpolicybindings", "validatingadmissionpolicies"] {
         let resource = api::GroupVersionResource::new("admissionregistration.k8s.io", "v1", resource);
-        let name = format!("keelson-removed-{node}");
+        let name = format!("{REMOVED_NODE_PREFIX}{node}");
         match client
             .dynamic(&resource)
             .delete("", &name, &DeleteParams::default())

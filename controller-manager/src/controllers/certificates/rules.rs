@@ -7,6 +7,9 @@ use std::net::IpAddr;
 use api::certificates::v1::CertificateSigningRequest;
 use api::names::dns1123_subdomain;
 use daemon::tls::CertificateIdentity;
+use keelson_api::names::{
+    AGENT_USER_PREFIX, AGENTS_GROUP, API_SERVERS_GROUP, CONTROL_PLANE_AGENTS_GROUP, GATEWAYS_GROUP,
+};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::cri_attributes::ParsedCriAttribute;
 use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
@@ -24,14 +27,11 @@ const NODES_GROUP: &str = "system:nodes";
 /// The user and the group of every kube-proxy.
 const PROXY: (&str, &str) = ("system:kube-proxy", "system:node-proxier");
 /// The user and the group of every keelson-gateway.
-const GATEWAY: (&str, &str) = ("system:keelson-gateway", "keelson:gateways");
+const GATEWAY: (&str, &str) = ("system:keelson-gateway", GATEWAYS_GROUP);
 /// The user of a node's keelson-agent, up to the node name, and its group on workers.
-const AGENT: (&str, &str) = ("system:keelson-agent:", "keelson:agents");
-/// Control plane nodes issue their agents' certificates themselves.
-const CONTROL_PLANE_AGENTS: &str = "keelson:control-plane-agents";
+const AGENT: (&str, &str) = (AGENT_USER_PREFIX, AGENTS_GROUP);
 /// Groups that bypass RBAC or that every daemon trusts.
 const ADMINISTRATORS: &str = "system:masters";
-const API_SERVERS: &str = "keelson:apiservers";
 
 /// The parsed contents of a certificate request.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -178,7 +178,7 @@ pub(crate) fn rejection_reason(request: &CertificateSigningRequest, wanted: &Par
 /// administrator.
 fn reserved_group<'a>(signer: &str, wanted: &'a ParsedCsr) -> Option<&'a str> {
     let is_reserved = |group: &&String| {
-        [API_SERVERS, CONTROL_PLANE_AGENTS].contains(&group.as_str())
+        [API_SERVERS_GROUP, CONTROL_PLANE_AGENTS_GROUP].contains(&group.as_str())
             || (signer == CLIENT_SIGNER && *group == ADMINISTRATORS)
     };
     wanted.organizations.iter().find(is_reserved).map(String::as_str)
@@ -376,7 +376,7 @@ mod tests {
             (CLIENT_SIGNER, &client, &member("developers"), true),
             (CLIENT_SIGNER, &client, &member("system:masters"), false),
             (CLIENT_SIGNER, &client, &member("keelson:apiservers"), false),
-            (CLIENT_SIGNER, &client, &member(CONTROL_PLANE_AGENTS), false),
+            (CLIENT_SIGNER, &client, &member(CONTROL_PLANE_AGENTS_GROUP), false),
             (LEGACY_SIGNER, &client, &member("keelson:apiservers"), false),
             (
                 KUBELET_CLIENT_SIGNER,
@@ -449,7 +449,13 @@ mod tests {
             (CLIENT_SIGNER, &client, &agent("n", AGENT.1), &["nodeagent"], none),
             (CLIENT_SIGNER, &serving, &agent("n", AGENT.1), none, none),
             (CLIENT_SIGNER, &client, &agent("other", AGENT.1), none, none),
-            (CLIENT_SIGNER, &client, &agent("n", CONTROL_PLANE_AGENTS), none, none),
+            (
+                CLIENT_SIGNER,
+                &client,
+                &agent("n", CONTROL_PLANE_AGENTS_GROUP),
+                none,
+                none,
+            ),
             (CLIENT_SIGNER, &client, &disguised, none, none),
             (CLIENT_SIGNER, &client, &administrator, none, none),
             (CLIENT_SIGNER, &client, &node(), none, none),

@@ -18,14 +18,13 @@ use client::{Cache, Client, Event, EventRecorder, EventType, Informer, ListParam
 use controller::{Action, Error, Queue};
 use daemon::Shutdown;
 use futures_util::future::join_all;
+pub(super) use keelson_api::names::NODE_LOST as LOST;
 
 use super::node_heartbeats::{NodeHeartbeats, Reachability, renew_time};
 use kube_controller_manager_shared::clock::Now;
 use kube_controller_manager_shared::setup::ControllerSetup;
 use witnesses::{ProbeReply, ProbeRequest};
 
-/// The taint and label of a node that both the API and its peers have lost.
-pub(super) const LOST: &str = "node.keelson.dev/lost";
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// A kubelet probes for three seconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,22 +5,19 @@ use api::Object;
 use api::core::v1::{Node, ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use api::meta::ObjectMeta;
 use api::storage::v1::StorageClass;
+pub(crate) use keelson_api::names::COPIED_AT_ANNOTATION as COPIED_AT;
+pub(crate) use keelson_api::names::COPY_ERROR_ANNOTATION as ERROR;
+pub(crate) use keelson_api::names::COPY_SOURCE_ANNOTATION as SOURCE;
+pub(crate) use keelson_api::names::VOLUME_NAMESPACE_LABEL as NAMESPACE_LABEL;
+use keelson_api::names::{COPIES_VOLUMES_ANNOTATION, COPY_SOURCE_CLAIM_ANNOTATION};
 use predicates::volume::{capacity_bytes, requested_bytes};
 
 use super::local_provisioner::{self, NODE_LABEL};
 use super::{PROVISIONED_BY, PROVISIONER};
 use kube_controller_manager_shared::indexes::node_of;
 
-/// Set on a Node whose kubelet copies volumes.
-const SUPPORTED: &str = "keelson.dev/copies-volumes";
-pub(crate) const SOURCE: &str = "keelson.dev/copy-source";
-const SOURCE_CLAIM: &str = "keelson.dev/copy-source-claim";
-pub(crate) const COPIED_AT: &str = "keelson.dev/copied-at";
-pub(crate) const ERROR: &str = "keelson.dev/copy-error";
 /// If `true`, releases the volume of a snapshot, so that the kubelet deletes it.
 pub(crate) const DISCARD: &str = "keelson.dev/discard";
-/// The label with the namespace that requested the copy.
-pub(crate) const NAMESPACE_LABEL: &str = "keelson.dev/namespace";
 const CONTENT_KIND: &str = "VolumeSnapshotContent";
 
 /// An object in the PVC's own namespace.
@@ -155,7 +152,7 @@ pub(crate) fn snapshot_volume(
 fn check_node<'a>(source: &PersistentVolume, node: Option<&'a Node>) -> Result<&'a Node, String> {
     let name = node_of(source).ok_or_else(|| format!("the source was not provisioned by {PROVISIONER}"))?;
     let node = node.ok_or_else(|| format!("the source is on node {name}, which no longer exists"))?;
-    match node.annotations().contains_key(SUPPORTED) {
+    match node.annotations().contains_key(COPIES_VOLUMES_ANNOTATION) {
         true => Ok(node),
         false => Err(format!("the kubelet of node {name} cannot copy volumes: upgrade it")),
     }
@@ -169,7 +166,8 @@ fn with_source(mut volume: PersistentVolume, source: &PersistentVolume, namespac
         .insert(NAMESPACE_LABEL.into(), namespace.into());
     let annotations = volume.metadata.annotations.get_or_insert_default();
     annotations.insert(SOURCE.into(), source.name().into());
-    annotations.extend(claim_ref(source).and_then(|claim| Some((SOURCE_CLAIM.into(), claim.uid.clone()?))));
+    annotations
+        .extend(claim_ref(source).and_then(|claim| Some((COPY_SOURCE_CLAIM_ANNOTATION.into(), claim.uid.clone()?))));
     volume
 }
 
@@ -188,7 +186,8 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn node() -> Node {
-        Node::from_value(json!({"metadata": {"name": "n", "annotations": {SUPPORTED: "true"}}})).unwrap()
+        Node::from_value(json!({"metadata": {"name": "n", "annotations": {COPIES_VOLUMES_ANNOTATION: "true"}}}))
+            .unwrap()
     }
 
     #[test]

@@ -11,6 +11,7 @@ use api::core::v1::{
 };
 use api::meta::ObjectMeta;
 use api::storage::v1::StorageClass;
+pub(crate) use keelson_api::names::TRACKS_CREATION_ANNOTATION;
 
 pub(super) use local_volumes::NODE_LABEL;
 pub use local_volumes::PROVISIONER;
@@ -24,9 +25,6 @@ const ROOT_PARAMETER: &str = "path";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Appears in the version string of Keelson kubelets.
 const KEELSON_VERSION_MARKER: &str = "keelson";
-/// Set on a node whose kubelet records in the PVC that it created a volume. On a volume, it tells the kubelet that no
-/// such record means no data yet.
-pub(crate) const TRACKS_CREATION_ANNOTATION: &str = "keelson.dev/tracks-volume-creation";
 
 /// A volume on `node`, pre-bound to the PVC.
 ///

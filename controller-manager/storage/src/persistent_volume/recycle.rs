@@ -6,6 +6,7 @@
 use api::Object;
 use api::core::v1::{PersistentVolume, Pod};
 use jiff::Timestamp;
+use keelson_api::names::PAUSE_IMAGE;
 use serde_json::{Value, json};
 
 use kube_controller_manager_shared::cached_pod::CachedPod;
@@ -17,8 +18,6 @@ pub(crate) const NAMESPACE: &str = "kube-system";
 const POD_NAME_PREFIX: &str = "recycler-for-";
 /// Holds the UID of the PVC whose data is wiped.
 const CLAIM_ANNOTATION: &str = "keelson.dev/recycled-claim";
-/// The sandbox image, which every node has.
-const IMAGE: &str = "keelson.dev/pause:1";
 /// Host directories that the host's binaries need.
 const HOST_MOUNTS: [&str; 3] = ["/usr", "/lib", "/lib64"];
 const GIBIBYTE: i64 = 1 << 30;
@@ -122,7 +121,7 @@ fn pod(volume: &PersistentVolume, claim: &str) -> Pod {
             "affinity": affinity,
             "containers": [{
                 "name": "pv-recycler",
-                "image": IMAGE,
+                "image": PAUSE_IMAGE,
                 "imagePullPolicy": "Never",
                 "command": ["/usr/bin/find", "/scrub", "-mindepth", "1", "-delete"],
                 "securityContext": {"runAsUser": 0, "runAsGroup": 0},

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use diagnosis::{Check, Health, Problem, Report, Scope};
 use jiff::Timestamp;
+use keelson_api::names::ENFORCE_DRA_AUTHORIZATION;
 use keelson_api::node_operation::Phase;
 use keelson_host::cluster::config_store::StoredConfig;
 use keelson_host::cluster::lease;
@@ -345,16 +346,19 @@ async fn report_unfinished_work(nodes: &NodeList) -> Result<usize> {
 
 /// Reminds the administrator of an upgraded cluster of a check that new clusters enforce.
 async fn report_dra_authorization(nodes: &NodeList) {
-    const ANNOTATION: &str = "keelson.dev/enforce-dra-authorization";
     let namespace = async { nodes.api()?.get("/api/v1/namespaces/kube-system").await };
     let Ok(namespace) = namespace.await else {
         return;
     };
     let flags = daemon::text::read(&Path::new(CONFIG_DIR).join("kube-apiserver.env")).unwrap_or_default();
     let is_gate_named = flags.contains("DRAResourceClaimGranularStatusAuthorization=");
-    if !is_gate_named && namespace["metadata"]["annotations"].get(ANNOTATION).is_none() {
+    if !is_gate_named
+        && namespace["metadata"]["annotations"]
+            .get(ENFORCE_DRA_AUTHORIZATION)
+            .is_none()
+    {
         let warning = format!(
-            "unauthorized changes to the status of ResourceClaims only get a warning; update the roles of any DRA drivers, then run `kubectl annotate namespace kube-system {ANNOTATION}=true`"
+            "unauthorized changes to the status of ResourceClaims only get a warning; update the roles of any DRA drivers, then run `kubectl annotate namespace kube-system {ENFORCE_DRA_AUTHORIZATION}=true`"
         );
         output::line(format_args!("\nsecurity: {warning}"));
         report::push("warnings", warning);

@@ -12,6 +12,11 @@ use client::{Cache, Client, Patch};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
+pub use keelson_api::names::COPIES_VOLUMES_ANNOTATION as SUPPORTED;
+use keelson_api::names::{
+    COPIED_AT_ANNOTATION, COPY_ERROR_ANNOTATION, COPY_SOURCE_ANNOTATION, COPY_SOURCE_CLAIM_ANNOTATION,
+    VOLUME_NAMESPACE_LABEL,
+};
 use kubelet_base::isolation::KeyedSemaphore;
 use kubelet_base::runtime::cgroups::CgroupManager;
 use serde_json::json;
@@ -23,16 +28,6 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// The Node annotation that tells kube-controller-manager that this kubelet copies volumes.
-pub const SUPPORTED: &str = "keelson.dev/copies-volumes";
-/// The PersistentVolume to copy.
-const SOURCE: &str = "keelson.dev/copy-source";
-/// The UID of the source's PVC. A retained volume can pass to another tenant before it is copied.
-const SOURCE_CLAIM: &str = "keelson.dev/copy-source-claim";
-const COPIED_AT: &str = "keelson.dev/copied-at";
-const ERROR: &str = "keelson.dev/copy-error";
-/// The label with the namespace that requested the copy.
-const NAMESPACE: &str = "keelson.dev/namespace";
 pub(super) const MAX_CONCURRENT_COPIES: usize = 4;
 const FIRST_RETRY: Duration = Duration::from_secs(10);
 const LAST_RETRY: Duration = Duration::from_secs(600);
@@ -121,10 +116,10 @@ impl CopyJobs {
 }
 
 fn pending_source(volume: &PersistentVolume) -> Option<&str> {
-    let is_wanted = released_at(volume).is_none() && !volume.annotations().contains_key(COPIED_AT);
+    let is_wanted = released_at(volume).is_none() && !volume.annotations().contains_key(COPIED_AT_ANNOTATION);
     volume
         .annotations()
-        .get(SOURCE)
+        .get(COPY_SOURCE_ANNOTATION)
         .filter(|_| is_wanted)
         .map(String::as_str)
 }
@@ -150,7 +145,7 @@ fn check_source(target: &PersistentVolume, source: &PersistentVolume) -> Option<
     // The removal of a volume that was released before the request may have begun.
     let is_intact = released_at(source).is_none_or(|released| released >= requested);
     let path = ProvisionedVolume::from_volume(source)?.path;
-    (is_intact && claim.uid.as_ref() == target.annotations().get(SOURCE_CLAIM)).then_some((path, claim))
+    (is_intact && claim.uid.as_ref() == target.annotations().get(COPY_SOURCE_CLAIM_ANNOTATION)).then_some((path, claim))
 }
 
 /// Copies volumes for clones, snapshots and backups.
@@ -182,8 +177,10 @@ impl Copier {
                 return;
             }
             let annotations = match &copied {
-                Ok(()) => json!({COPIED_AT: format!("{:.0}", jiff::Timestamp::now()), ERROR: null}),
-                Err(error) => json!({ERROR: local_volumes::bounded_error(&error.to_string())}),
+                Ok(()) => {
+                    json!({COPIED_AT_ANNOTATION: format!("{:.0}", jiff::Timestamp::now()), COPY_ERROR_ANNOTATION: null})
+                }
+                Err(error) => json!({COPY_ERROR_ANNOTATION: local_volumes::bounded_error(&error.to_string())}),
             };
             let patch = Patch::Merge(json!({"metadata": {"uid": volume.uid(), "annotations": annotations}}));
             let api = self.client.api::<PersistentVolume>();
@@ -204,7 +201,7 @@ impl Copier {
         cache: &Cache<PersistentVolume>,
         cancel: &CancellationToken,
     ) -> anyhow::Result<()> {
-        let namespace = volume.labels().get(NAMESPACE).cloned();
+        let namespace = volume.labels().get(VOLUME_NAMESPACE_LABEL).cloned();
         let slot = self.wait_for_slot(namespace);
         let _slot = cancel.run_until_cancelled(slot).await.context("cancelled")?;
         let key = ObjectKey::new("", pending_source(volume).unwrap_or_default());
@@ -287,8 +284,7 @@ mod tests {
 
     #[test]
     fn source_must_be_intact_and_belong_to_the_same_claim() -> anyhow::Result<()> {
-        let target =
-            json!({"metadata": {"creationTimestamp": "2026-01-02T00:00:00Z", "annotations": {SOURCE_CLAIM: "1"}}});
+        let target = json!({"metadata": {"creationTimestamp": "2026-01-02T00:00:00Z", "annotations": {COPY_SOURCE_CLAIM_ANNOTATION: "1"}}});
         let target = PersistentVolume::from_value(target)?;
         for (claim, phase, day, expected) in [
             ("1", "Bound", 1, true),

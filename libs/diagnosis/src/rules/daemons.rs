@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use keelson_api::names::{GATEWAY_ANNOTATION, PORTS_TAKEN_ANNOTATION};
 use serde_json::Value;
 
 use super::cluster;
@@ -33,7 +34,7 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
 
 /// The Services through which the gateways are reached. kube-controller-manager undoes any edit.
 pub(super) fn is_gateway_service(service: &Value) -> bool {
-    service["metadata"]["annotations"]["gateway.keelson.dev/gateway"].is_string()
+    service["metadata"]["annotations"][GATEWAY_ANNOTATION].is_string()
 }
 
 fn proxies(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Findings) {
@@ -158,7 +159,7 @@ fn gateway(node: &Value, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Compon
         Heartbeat::Missing => return state(Health::Off, "It has never run on this node."),
         _ if cluster::is_down(node) => return state(Health::Unknown, "The node is not ready."),
         Heartbeat::Current(lease) => {
-            let ports = lease["metadata"]["annotations"]["keelson.dev/ports-taken"].text();
+            let ports = lease["metadata"]["annotations"][PORTS_TAKEN_ANNOTATION].text();
             if ports.is_empty() || !has_routes {
                 return state(Health::Healthy, "");
             }

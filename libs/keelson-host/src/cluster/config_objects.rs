@@ -1,6 +1,7 @@
 //! The API objects that follow the configuration: ConfigMaps, default objects, and the labels and taints of Nodes.
 
 use anyhow::Result;
+use keelson_api::names::SERVICE_PROXY_ANNOTATION;
 use serde_json::{Map, json};
 
 use super::api::ApiClient;
@@ -94,7 +95,7 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
     if !was.service_proxy || !is.service_proxy {
         // Tells kube-controller-manager that kube-proxy's limits do not apply. A flag would break a rollback.
         let value = (!is.service_proxy).then_some("false");
-        let patch = json!({"metadata": {"annotations": {"keelson.dev/service-proxy": value}}});
+        let patch = json!({"metadata": {"annotations": {SERVICE_PROXY_ANNOTATION: value}}});
         api.patch(KUBE_SYSTEM_PATCH, &patch).await?;
     }
     if (was.dns, was.service_proxy, was.pod_network) != (is.dns, is.service_proxy, is.pod_network) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use keelson_api::names::REMOVED_NODE_PREFIX;
 use serde_json::{Value, json};
 
 use super::api::{self, ApiClient};
@@ -11,10 +12,6 @@ use crate::system::output;
 
 const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
 const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
-/// The name prefix of the policy and the binding that block a removed node. While the binding exists, kube-apiserver
-/// refuses the node's requests; up to 0.3.0, it only applies the policy. kube-controller-manager deletes both when
-/// the node joins again.
-const BLOCK_POLICY_PREFIX: &str = "keelson-removed-";
 
 /// Removes the node `name`. A ready node is drained first, unless `forced`. Returns whether it existed. `forced` blocks
 /// the name even if not: the host of a Node that was deleted with kubectl still has valid credentials.
@@ -67,7 +64,7 @@ fn warn_of_unmanaged(pods: &[Value]) {
 pub async fn ensure_known(api: &ApiClient, name: &str) -> Result<()> {
     for path in [
         format!("/api/v1/nodes/{name}"),
-        format!("{POLICIES}/{BLOCK_POLICY_PREFIX}{name}"),
+        format!("{POLICIES}/{REMOVED_NODE_PREFIX}{name}"),
     ] {
         match api.get(&path).await {
             Err(error) if api::is_not_found(&error) => (),
@@ -91,7 +88,7 @@ async fn block_registration(api: &ApiClient, node: &str) -> Result<()> {
 /// Allows the node to use the API again.
 pub async fn unblock_registration(api: &ApiClient, node: &str) -> Result<()> {
     for collection in [BINDINGS, POLICIES] {
-        api.delete(&format!("{collection}/{BLOCK_POLICY_PREFIX}{node}")).await?;
+        api.delete(&format!("{collection}/{REMOVED_NODE_PREFIX}{node}")).await?;
     }
     Ok(())
 }
@@ -99,7 +96,7 @@ pub async fn unblock_registration(api: &ApiClient, node: &str) -> Result<()> {
 fn policy(node: &str) -> Value {
     let nodes = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["nodes"] });
     json!({
-        "metadata": { "name": format!("{BLOCK_POLICY_PREFIX}{node}") },
+        "metadata": { "name": format!("{REMOVED_NODE_PREFIX}{node}") },
         "spec": {
             "matchConstraints": { "resourceRules": [nodes] },
             "validations": [{
@@ -111,6 +108,6 @@ fn policy(node: &str) -> Value {
 }
 
 fn binding(node: &str) -> Value {
-    let name = format!("{BLOCK_POLICY_PREFIX}{node}");
+    let name = format!("{REMOVED_NODE_PREFIX}{node}");
     json!({ "metadata": { "name": name }, "spec": { "policyName": name, "validationActions": ["Deny"] } })
 }

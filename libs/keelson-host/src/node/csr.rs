@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use keelson_api::names::GATEWAYS_GROUP;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -104,7 +105,7 @@ pub(crate) async fn node_credentials(
     let gateway = CsrParams {
         signer: "kubernetes.io/kube-apiserver-client",
         user: "system:keelson-gateway",
-        group: "keelson:gateways",
+        group: GATEWAYS_GROUP,
         dns_names: &[],
         addresses: &[],
     };

@@ -4,12 +4,10 @@ use std::net::SocketAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+pub(crate) use keelson_api::names::SERVERS_EXTENSION;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
-
-/// The name of the cluster entry's extension that lists every API server.
-pub(crate) const SERVERS_EXTENSION: &str = "keelson.dev/servers";
 
 /// A self-contained kubeconfig, from the PEM-encoded CA, certificate and key.
 pub(crate) fn embedded(

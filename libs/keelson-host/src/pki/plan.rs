@@ -1,5 +1,8 @@
 //! Which certificates a cluster needs. No I/O.
 
+use keelson_api::names::{
+    ADMINISTRATORS_GROUP, AGENTS_GROUP, API_SERVERS_GROUP, CONTROL_PLANE_AGENTS_GROUP, GATEWAYS_GROUP,
+};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The defaults of the cluster configuration.
@@ -88,8 +91,6 @@ pub const AGENT: &str = "keelson-agent";
 /// The file stem and user of the certificate with which an API server asserts a user's identity to extension API
 /// servers.
 pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
-/// The administrators' group, which gets its permissions from a ClusterRoleBinding of the same name.
-const ADMINISTRATORS_GROUP: &str = "keelson:administrators";
 /// The group that bypasses authorization.
 const SUPERUSERS_GROUP: &str = "system:masters";
 const API_PORT: u16 = 6443;
@@ -137,7 +138,7 @@ impl PkiCluster {
                 node,
                 "keelson-gateway",
                 "system:keelson-gateway",
-                Some("keelson:gateways"),
+                Some(GATEWAYS_GROUP),
             ));
             specs.push(agent_spec(&node.name, node.control_plane));
         }
@@ -164,7 +165,7 @@ impl PkiCluster {
     }
 
     fn apiserver(&self, node: &PkiNode) -> CertificateSpec {
-        let mut spec = component_spec(node, "kube-apiserver", "kube-apiserver", Some("keelson:apiservers"));
+        let mut spec = component_spec(node, "kube-apiserver", "kube-apiserver", Some(API_SERVERS_GROUP));
         for suffix in ["", ".default", ".default.svc"] {
             spec.dns_names.push(format!("kubernetes{suffix}"));
         }
@@ -186,9 +187,9 @@ impl PkiCluster {
 /// The agent serves with the kubelet's certificate, so its own is only a client's.
 pub(crate) fn agent_spec(node: &str, control_plane: bool) -> CertificateSpec {
     let group = if control_plane {
-        "keelson:control-plane-agents"
+        CONTROL_PLANE_AGENTS_GROUP
     } else {
-        "keelson:agents"
+        AGENTS_GROUP
     };
     client_spec(&format!("{node}/{AGENT}"), &format!("system:{AGENT}:{node}"), group)
 }

@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+pub use keelson_api::names::PAUSE_IMAGE;
 use toml_edit::{DocumentMut, Item};
 
 use super::host;
@@ -64,9 +65,6 @@ pub(crate) fn drop_ins(config: &DocumentMut, path: &Path) -> Vec<PathBuf> {
     let matches = patterns.filter_map(|pattern| glob::glob(path.parent()?.join(pattern.as_str()?).to_str()?).ok());
     matches.flatten().flatten().filter(|file| file != path).collect()
 }
-
-/// The pod sandbox image. It is embedded in the kubelet and never pulled.
-pub const PAUSE_IMAGE: &str = "keelson.dev/pause:1";
 
 /// What creates the cgroups of pods and containers. The kubelet and containerd must agree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
