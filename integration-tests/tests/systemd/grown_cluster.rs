@@ -59,7 +59,7 @@ fn shorten_certificates(machine: &Machine, control_plane: &Machine, expiry: Inst
         .sh("find /etc/kubernetes /var/lib/keelson -path '*/pki/*' -type f")
         .lines()
     {
-        if path.ends_with(".crt") && !path.ends_with("ca.crt") {
+        if (path.ends_with(".crt") && !path.ends_with("ca.crt")) || path.ends_with("keelson-agent.pem") {
             let ca = if path.contains("front-proxy") {
                 "front-proxy-ca"
             } else {
