@@ -10,9 +10,9 @@ use keelson_host::node::agent::PORT;
 pub struct Flags {
     #[command(flatten)]
     pub(crate) log: LogOptions,
-    /// IP address to listen on.
-    #[arg(long, default_value = "0.0.0.0", value_name = "IP")]
-    pub(crate) bind_address: IpAddr,
+    /// IP address to listen on [default: 0.0.0.0, or :: on a node with an IPv6 address].
+    #[arg(long, value_name = "IP")]
+    pub(crate) bind_address: Option<IpAddr>,
     /// HTTPS port for health checks and metrics. 0 turns them off.
     #[arg(long, default_value_t = PORT, value_name = "PORT")]
     pub(crate) secure_port: u16,

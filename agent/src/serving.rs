@@ -1,6 +1,6 @@
 //! The health and metrics endpoints. The agent works without them, so a port that is taken only makes this task fail.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ async fn serve(context: Context, target: client::Config, flags: Flags) {
     );
     let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
     let (listener, tls) = loop {
-        match open(&flags) {
+        match open(&flags, context.node.address) {
             Ok(opened) => break opened,
             Err(error) => failures.failed(&format_args!("{error:#}")),
         }
@@ -52,13 +52,17 @@ async fn serve(context: Context, target: client::Config, flags: Flags) {
     }
 }
 
-fn open(flags: &Flags) -> Result<(TcpListener, Arc<ServerTls>)> {
+fn open(flags: &Flags, node_address: IpAddr) -> Result<(TcpListener, Arc<ServerTls>)> {
     let files = TlsFiles {
         certificate: flags.tls_cert_file.clone(),
         key: flags.tls_private_key_file.clone(),
         ca: flags.client_ca_file.clone(),
     };
     let tls = ServerTls::load(files, ClientAuth::Requested)?;
-    let listener = daemon::cli::listen(SocketAddr::new(flags.bind_address, flags.secure_port))?;
+    let address = flags.bind_address.unwrap_or(match node_address {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    });
+    let listener = daemon::cli::listen(SocketAddr::new(address, flags.secure_port))?;
     Ok((listener, tls))
 }
