@@ -46,8 +46,11 @@ pub(super) fn start(context: &Context, cleanup: Cleanup) {
             waker.add(ObjectKey::default());
         });
     let cache = informer.start(&context.shutdown);
-    let help = "NodeOperations that this agent has brought to an end.";
-    let ended = IntCounterVec::new(Opts::new("keelson_agent_operations_total", help), &["type", "phase"]).ok();
+    let options = Opts::new(
+        "keelson_agent_operations_total",
+        "Number of NodeOperations that this agent has ended.",
+    );
+    let ended = IntCounterVec::new(options, &["type", "phase"]).ok();
     let ended = ended.filter(|counter| context.registry.register(Box::new(counter.clone())).is_ok());
     let driver = Arc::new(Mutex::new(Driver {
         context: context.clone(),

@@ -102,7 +102,7 @@ pub enum NodeCommand {
         #[arg(long, value_name = "FILE")]
         output: PathBuf,
     },
-    /// Drain, reboot and uncordon nodes, one at a time, over SSH. Also runs on a workstation.
+    /// Drain, reboot and uncordon nodes, one at a time. Also runs on a workstation.
     Reboot(super::reboot::RebootArguments),
     /// Drain a node and remove it from the cluster. It cannot rejoin by itself.
     Remove {
