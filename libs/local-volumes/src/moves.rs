@@ -1,6 +1,6 @@
 //! Moving volumes to another node.
 //!
-//! `keelson volume move` writes a [`MoveRequest`] on one volume, and kube-controller-manager advances it. A kubelet sees
+//! For a VolumeMove, kube-controller-manager writes a [`MoveRequest`] on one volume and advances it. A kubelet sees
 //! only the volumes of its node, so the node that does not own the volume gets its [`MoveOrder`] on a temporary
 //! PersistentVolume, the helper.
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
 
-/// Written by `keelson volume restore`, and removed by kube-controller-manager when it is complete.
+/// kube-controller-manager writes it for a VolumeRestore, and removes it when it is complete.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreRequest {
@@ -73,11 +73,5 @@ impl RestoreRequest {
     pub fn pending(annotations: &BTreeMap<String, String>) -> Option<Self> {
         let status = RestoreStatus::from_annotations(annotations);
         Self::from_annotations(annotations).filter(|request| !request.is_completed_by(status.as_ref()))
-    }
-
-    /// As [`Self::pending`], for a volume in JSON form.
-    pub fn pending_in_object(volume: &serde_json::Value) -> Option<Self> {
-        let status = RestoreStatus::from_object(volume);
-        Self::from_object(volume).filter(|request| !request.is_completed_by(status.as_ref()))
     }
 }
