@@ -8,7 +8,6 @@
 //! A node without an interface in the IP's subnet announces it on another network, where clients may not look. It says so
 //! in its heartbeat, and loses the IP to any node that has such an interface.
 
-use keelson_api::names::POOL_ANNOTATION;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -334,7 +333,7 @@ pub(super) mod tests {
             json!({"metadata": {"name": "a"}, "spec": node["spec"], "status": status}),
             json!({"metadata": {"name": "b"}, "status": ready}),
         ];
-        let service = json!({"metadata": {"annotations": {POOL_ANNOTATION: ""}},
+        let service = json!({"metadata": {"annotations": {keelson_api::names::POOL_ANNOTATION: ""}},
             "spec": {"type": "LoadBalancer", "externalTrafficPolicy": policy},
             "status": {"loadBalancer": {"ingress": [{"ip": ADDRESS}]}}});
         endpoint["nodeName"] = "a".into();
