@@ -1,4 +1,5 @@
-//! Decides when this node's certificates are renewed. keelson-renew.service does it, in a tighter sandbox.
+//! Starts the renewals that cannot wait for the daily timer. The others are left to it, because its random delay keeps all
+//! nodes from restarting their gateways at once. keelson-renew.service does the work, in a tighter sandbox.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ impl RenewalScheduler {
         metrics.certificate_expiry.set((now + left).unix_timestamp());
         metrics.renewal_late.set(lifetime.is_late(left).into());
         // After an interrupted renewal, short certificates that are still in use may expire before the timer runs.
-        let is_needed = lifetime.is_due(left) || (lifetime.is_configured() && units::any_has_stale_credentials());
+        let is_needed = lifetime.is_urgent(left) || (lifetime.is_configured() && units::any_has_stale_credentials());
         // An operator who has disabled the timer manages the certificates.
         if !is_needed || !TIMER.is_enabled() {
             *self = Self::default();

@@ -146,6 +146,8 @@ impl FlowSubject {
     fn matches(&self, user: &UserInfo) -> bool {
         match self {
             Self::User(name) => name == "*" || *name == user.name,
+            // Fencing must not queue behind tenants. An older API server would delete a default schema for agents.
+            Self::Group(name) if name == "system:nodes" && access::authz::agent::node_of_agent(user).is_some() => true,
             Self::Group(name) => name == "*" || user.in_group(name),
             Self::ServiceAccount { namespace, name } => {
                 let account = user

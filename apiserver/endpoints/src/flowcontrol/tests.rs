@@ -64,6 +64,7 @@ async fn flood_is_queued_without_delaying_components() {
     for (name, group) in [
         ("system:kube-scheduler", "x"),
         ("system:node:n", "system:nodes"),
+        ("system:keelson-agent:n", "keelson:control-plane-agents"),
         ("kubernetes-admin", "system:masters"),
     ] {
         let user = user(name, group);

@@ -5,18 +5,22 @@ use std::sync::Arc;
 use api::Object as _;
 use api::core::v1::PersistentVolume;
 use client::{Client, TypedObject};
+use jiff::{SignedDuration, Timestamp};
 use keelson_api::volume_move::{MoveStep, MovedVolume, TOO_LATE_TO_CANCEL, VolumeMoveSpec, VolumeMoveStatus};
 use local_volumes::moves::{MoveOrder, MovePhase, MoveRequest, MoveState, MoveStatus, MoveTask, printable};
 use local_volumes::{JsonAnnotation as _, Progress};
 use volume_planning::moves::{ClusterObjects, MoveOptions};
 
 use super::state::State;
-use super::{Change, Operation, Plan, claim_key, request_id};
+use super::{Change, Operation, Plan, claim_key, creation_time, request_id};
 use crate::persistent_volume::copy;
 use crate::volume_move::objects::annotate;
 use kube_controller_manager_shared::indexes::node_of;
 use kube_controller_manager_shared::pods::is_terminated;
 use kube_controller_manager_shared::setup::{Caches, NAMESPACE, NODE};
+
+/// An object that has waited longer, as under an older controller manager or in a backup, is no longer expected to run.
+const START_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
 
 type VolumeMove = TypedObject<VolumeMoveSpec>;
 
@@ -41,7 +45,7 @@ impl Operation for VolumeMoveSpec {
             objects.nodes = caches.nodes.list();
             objects.budgets = caches.budgets.by_index(NAMESPACE, &namespace);
         }
-        Ok(plan(object, &objects))
+        Ok(plan(object, &objects, Timestamp::now()))
     }
 
     fn volume_names(status: &VolumeMoveStatus) -> Vec<&str> {
@@ -49,13 +53,13 @@ impl Operation for VolumeMoveSpec {
     }
 }
 
-fn plan(object: &VolumeMove, objects: &ClusterObjects) -> Plan<VolumeMoveStatus> {
+fn plan(object: &VolumeMove, objects: &ClusterObjects, now: Timestamp) -> Plan<VolumeMoveStatus> {
     let mut status = object.status.clone();
     let mut changes = Vec::new();
     let state = if has_started(&status, objects) {
         follow(&object.spec, objects, &mut status, &mut changes)
     } else {
-        prepare(object, objects, &mut status, &mut changes)
+        prepare(object, objects, now, &mut status, &mut changes)
     };
     Plan { changes, state, status }
 }
@@ -85,13 +89,22 @@ fn has_started(status: &VolumeMoveStatus, objects: &ClusterObjects) -> bool {
 fn prepare(
     object: &VolumeMove,
     objects: &ClusterObjects,
+    now: Timestamp,
     status: &mut VolumeMoveStatus,
     changes: &mut Vec<Change>,
 ) -> State {
-    if object.spec.cancel {
-        return State::Canceled("cancelled before it started".into());
-    }
     let claim = claim_key(object);
+    let running = objects
+        .volume_of(&claim)
+        .and_then(|volume| objects.running_move(volume.name()));
+    if running.is_none_or(|running| running.request.target != object.spec.node_name) {
+        if object.spec.cancel {
+            return State::Canceled("cancelled before it started".into());
+        }
+        if now.duration_since(creation_time(object)) > START_DEADLINE {
+            return State::Failed("Expired", "the move did not start within 10 minutes".into());
+        }
+    }
     let Some(volume) = objects.volume_of(&claim) else {
         let message = format!("PersistentVolumeClaim {claim} does not exist or has no volume");
         return State::Failed("NoLocalVolume", message);
@@ -256,6 +269,25 @@ mod tests {
 
     fn request(id: &str, phase: &str) -> Value {
         json!({"id": id, "source": "n1", "target": "n2", "volumes": ["pvc-1"], "phase": phase})
+    }
+
+    fn plan(object: &VolumeMove, objects: &ClusterObjects) -> Plan<VolumeMoveStatus> {
+        super::plan(object, objects, creation_time(object))
+    }
+
+    #[test]
+    fn old_or_canceled_object_only_joins_a_running_move() {
+        let running = annotated(&json!({"move": request("earlier", "Copying")}));
+        for (cancel, minutes, volume, reason) in [
+            (false, 10, json!({}), "Preparing"),
+            (false, 11, json!({}), "Expired"),
+            (true, 0, json!({}), "Canceled"),
+            (true, 11, running, "Preparing"),
+        ] {
+            let object = move_to_n2(None, cancel);
+            let now = creation_time(&object) + SignedDuration::from_mins(minutes);
+            assert_eq!(super::plan(&object, &cluster(&[volume]), now).state.reason(), reason);
+        }
     }
 
     #[test]

@@ -74,6 +74,11 @@ impl Lifetime {
         left <= Duration::days(7).min(self.duration() / 4)
     }
 
+    /// Whether a renewal is due that cannot be left to the daily timer.
+    pub fn is_urgent(self, left: Duration) -> bool {
+        self.is_exceeded_by(left) || self.is_late(left) || left <= self.renew_before().min(TIMER_PERIOD)
+    }
+
     fn renew_before(self) -> Duration {
         Duration::days(30).min(self.duration() / 2)
     }
@@ -97,18 +102,19 @@ mod tests {
             (default, days(3650), ""),
             (default, days(31), ""),
             (default, days(29), "reissued due"),
-            (default, days(27), "reissued due late"),
-            (default, days(7), "reissued due late overdue"),
-            (hour, days(300), "reissued due"),
+            (default, days(27), "reissued due urgent late"),
+            (default, days(7), "reissued due urgent late overdue"),
+            (hour, days(300), "reissued due urgent"),
             (hour, minutes(61), ""),
             (hour, minutes(40), "reissued"),
-            (hour, minutes(30), "reissued due"),
-            (hour, minutes(15), "reissued due overdue"),
-            (hour, minutes(9), "reissued due late overdue"),
+            (hour, minutes(30), "reissued due urgent"),
+            (hour, minutes(15), "reissued due urgent overdue"),
+            (hour, minutes(9), "reissued due urgent late overdue"),
         ] {
             let states = [
                 ("reissued", lifetime.is_reissued(left)),
                 ("due", lifetime.is_due(left)),
+                ("urgent", lifetime.is_urgent(left)),
                 ("late", lifetime.is_late(left)),
                 ("overdue", lifetime.is_overdue(left)),
             ];

@@ -62,7 +62,8 @@ pub(super) fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> 
 impl ObservedRestore<'_> {
     fn backup(&self) -> Result<&StoredBackup> {
         let source = &self.object.spec.source;
-        let known = self.object.status.backup.as_ref().or(source.backup.as_ref());
+        // The spec first, because only it was authorized for other namespaces.
+        let known = source.backup.as_ref().or(self.object.status.backup.as_ref());
         known.or(self.named_backup.as_ref()).with_context(|| {
             let name = source.volume_backup_name.as_deref().unwrap_or_default();
             format!("the VolumeBackup {name} does not exist, or has not succeeded")
@@ -146,7 +147,7 @@ impl ObservedRestore<'_> {
             overwrite.delete_data || !matches!(existing_data, ExistingData::DeleteIfUnchangedSince(_)),
             "{claim} has data on {node_name}, which the restore deletes only with spec.overwrite.deleteData"
         );
-        let request = request(self.manifest_id(overwrite), backup, existing_data);
+        let request = request(self.manifest_id(overwrite, backup), backup, existing_data);
         Ok(NextWrite {
             change: Change::UpdateVolume(Box::new(objects::with_request(volume, &request, &node, directory))),
             request_id: request.id,
@@ -156,12 +157,10 @@ impl ObservedRestore<'_> {
     }
 
     /// The same for an object that is created again from its manifest. The kubelet carries out each ID only once.
-    fn manifest_id(&self, overwrite: &Overwrite) -> String {
-        let source = &self.object.spec.source;
-        let backup = source.backup.as_ref().map(|backup| &backup.id);
-        let backup = backup.or(source.volume_backup_name.as_ref());
-        let backup = backup.map_or("", String::as_str);
-        let text = format!("{} {backup} {}", self.object.key(), overwrite.not_after.0.as_second());
+    fn manifest_id(&self, overwrite: &Overwrite, backup: &StoredBackup) -> String {
+        let node = self.object.spec.node_name.as_deref().unwrap_or_default();
+        let (limit, deletes) = (overwrite.not_after.0.as_second(), overwrite.delete_data);
+        let text = format!("{} {} {node} {limit} {deletes}", self.object.key(), backup.id);
         let digest = Sha256::digest(text);
         let bytes = digest.iter().take(REQUEST_ID_LENGTH / 2);
         bytes.map(|byte| format!("{byte:02x}")).collect()

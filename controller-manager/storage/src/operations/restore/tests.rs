@@ -238,3 +238,28 @@ fn new_claim_is_created_once_near_the_original() {
     assert_eq!(node_of(&model.volumes[1]), Some("n1"));
     assert_eq!(model.request().unwrap().existing_data, ExistingData::Unexpected);
 }
+
+#[test]
+fn corrected_manifest_is_a_new_request() {
+    let request_id = |patch: Value| {
+        let mut model = Model::new(&merged(in_place(), &patch), &json!({}));
+        model.settle();
+        model.request().unwrap().id
+    };
+    let on_n2 = request_id(json!({"nodeName": "n2"}));
+    assert_eq!(request_id(json!({"nodeName": "n2"})), on_n2);
+    assert_ne!(request_id(json!({"nodeName": "n1"})), on_n2);
+    assert_ne!(
+        request_id(json!({"nodeName": "n2", "overwrite": {"deleteData": false}})),
+        on_n2
+    );
+}
+
+#[test]
+fn status_cannot_replace_the_authorized_backup() {
+    let mut model = Model::new(&in_place(), &json!({}));
+    let foreign = merged(backup(), &json!({"repository": "other/data/1"}));
+    model.object.status.backup = serde_json::from_value(foreign).unwrap();
+    model.settle();
+    assert_eq!(model.request().unwrap().repository, "shop/data/1");
+}

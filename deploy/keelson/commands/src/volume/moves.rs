@@ -38,6 +38,20 @@ async fn list<K: Object>(api: &ApiClient, path: &str) -> Result<Vec<Arc<K>>> {
 
 /// Returns once the move runs, or has ended. A running move that has no object gets one.
 pub(super) async fn start(api: &ApiClient, planned: &PlannedMove, evict_unmanaged_pods: bool) -> Result<VolumeMove> {
+    find_or_create(api, planned, evict_unmanaged_pods, false).await
+}
+
+/// A new object is canceled from the start, so that it can never begin the move again.
+pub(super) async fn cancel_running(api: &ApiClient, planned: &PlannedMove) -> Result<()> {
+    cancel(api, find_or_create(api, planned, false, true).await?).await
+}
+
+async fn find_or_create(
+    api: &ApiClient,
+    planned: &PlannedMove,
+    evict_unmanaged_pods: bool,
+    cancel: bool,
+) -> Result<VolumeMove> {
     let claim = planned.claims.first().context("the volumes have no claim")?;
     let mut existing = api.list_custom::<VolumeMoveSpec>(&claim.namespace).await?.into_iter();
     let running = existing.find(|object| {
@@ -47,7 +61,7 @@ pub(super) async fn start(api: &ApiClient, planned: &PlannedMove, evict_unmanage
         claim_name: claim.name.to_string(),
         node_name: planned.request.target.clone(),
         evict_unmanaged_pods,
-        cancel: false,
+        cancel,
         ttl_seconds_after_finished: TTL_SECONDS,
     };
     let mut followed = match running {

@@ -83,7 +83,7 @@ async fn cancel(api: &ApiClient, objects: &ClusterObjects, claims: &[ObjectKey],
     }
     ensure!(was_any, "no move is running for these claims");
     for next in &running {
-        moves::cancel(api, moves::start(api, next, false).await?).await?;
+        moves::cancel_running(api, next).await?;
     }
     Ok(())
 }
