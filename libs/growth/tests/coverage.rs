@@ -59,7 +59,7 @@ fn find_names(path: &Path, names: &mut BTreeSet<String>) {
         for entry in path.read_dir().unwrap() {
             find_names(&entry.unwrap().path(), names);
         }
-    } else if path.extension().is_some_and(|extension| extension == "rs") {
+    } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {
         let source = std::fs::read_to_string(path).unwrap();
         let constants = source.lines().filter(|line| line.contains("const "));
         let strings = constants.flat_map(|line| line.split('"').skip(1).step_by(2));

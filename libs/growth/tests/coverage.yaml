@@ -116,6 +116,7 @@ annotations:
   - keelson.dev/backup-status
   - keelson.dev/backup-verification
   - keelson.dev/bundle-version
+  - keelson.dev/command
   - keelson.dev/config
   - keelson.dev/copied-at
   - keelson.dev/copies-volumes
@@ -126,15 +127,21 @@ annotations:
   - keelson.dev/enforce-dra-authorization
   - keelson.dev/gateway-class
   - keelson.dev/ingress-class
+  - keelson.dev/joins-as
   - keelson.dev/move
   - keelson.dev/nfs-directory-mode
   - keelson.dev/move-order
   - keelson.dev/move-status
   - keelson.dev/moves-volumes
   - keelson.dev/off-link-addresses
+  - keelson.dev/operation
+  - keelson.dev/operator
   - keelson.dev/ports-taken
   - keelson.dev/problem
+  - keelson.dev/process
   - keelson.dev/provisions-nfs
+  - keelson.dev/reboot
+  - keelson.dev/release
   - keelson.dev/restore
   - keelson.dev/restore-origin
   - keelson.dev/restore-status
@@ -147,10 +154,13 @@ annotations:
   - node.keelson.dev/shutdown
   Not an annotation:
   - apiserver.config.keelson.dev/v1
+  - config.keelson.dev/v1
   - keelson.dev/VolumeCreated
+  - keelson.dev/config-part
   - keelson.dev/gateway
   - keelson.dev/gateway=true
   - keelson.dev/kube-proxy
+  - keelson.dev/labeled
   - keelson.dev/load-balancer
   - keelson.dev/namespace
   - keelson.dev/nfs
@@ -159,6 +169,7 @@ annotations:
   - keelson.dev/nodeportrange//current
   - keelson.dev/nodeports//
   - keelson.dev/pause:1
+  - keelson.dev/servers
   - keelson.dev/snapshot-protection
   - keelson.dev/volume-backup
   - node.keelson.dev/lost
