@@ -14,6 +14,7 @@ use keelson_host::cluster::config_sealed::SealedValue;
 use keelson_host::cluster::nodes;
 use keelson_host::config::fencing::FencingSettings;
 use keelson_host::system::block_on;
+use keelson_host::system::fence_agent::FenceDevice;
 use parking_lot::Mutex;
 
 use super::devices;
@@ -163,7 +164,12 @@ fn check_devices(api: &ApiClient, sealed: &SealedValue, progress: &Progress) -> 
     let settings = settings.unwrap_or_default();
     let nodes = block_on(nodes::list(api))??;
     // A node's devices are tested one after another.
-    let time_of_node = |name: &String| settings.devices(name).iter().map(|device| device.timeout).sum();
+    let time_of_node = |name: &String| {
+        FenceDevice::of_node(&settings, name)
+            .iter()
+            .map(|device| device.timeout)
+            .sum()
+    };
     let longest: Duration = settings.nodes.keys().map(time_of_node).max().unwrap_or_default();
     progress.allow(longest);
     devices::check(&settings, &nodes, |_, _| progress.allow(longest))

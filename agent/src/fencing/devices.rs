@@ -104,7 +104,7 @@ pub fn check(
     for name in settings.nodes.keys() {
         let result = check_node(
             name,
-            &settings.devices(name),
+            &FenceDevice::of_node(settings, name),
             || is_alive(name, nodes),
             &wrong_devices,
             &mut wrong,

@@ -132,7 +132,7 @@ impl Fencer {
         phase: Phase,
         settings: &FencingSettings,
     ) -> Result<()> {
-        let devices = settings.devices(name);
+        let devices = FenceDevice::of_node(settings, name);
         ensure!(!devices.is_empty(), "no fence device");
         let previous = state.records.get(name).filter(|record| record.phase == phase);
         let started = FencingRecord {

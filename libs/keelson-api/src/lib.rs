@@ -5,6 +5,7 @@
 //! request with a field that a daemon does not know is left to a newer one, so the specs of requests deny unknown fields.
 
 mod conditions;
+pub mod configuration;
 mod definition;
 pub mod names;
 pub mod node_agent;

@@ -52,7 +52,10 @@ fn check() -> Result<()> {
             " (the cluster has no node with this name)"
         };
         output::line(format_args!("{name:<20} {text}{note}"));
-        if settings.devices(name).iter().any(FenceDevice::may_pick_another_system) {
+        if FenceDevice::of_node(&settings, name)
+            .iter()
+            .any(FenceDevice::may_pick_another_system)
+        {
             output::line(format_args!(
                 "{name:<20} warning: set systems_uri if its BMC manages several systems, because fence_redfish picks the last"
             ));

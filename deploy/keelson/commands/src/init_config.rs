@@ -10,7 +10,7 @@ use keelson_host::cluster::config_objects;
 use keelson_host::cluster::config_store::{self, Revision, StoredConfig};
 use keelson_host::cluster::rollout::retry;
 use keelson_host::config::file::{self, ConfigFile};
-use keelson_host::config::{ClusterConfig, Profile, diff};
+use keelson_host::config::{ClusterConfig, diff};
 use keelson_host::node::{files, host_state, this_node, token_join};
 use keelson_host::system::{host, output};
 use serde_json::json;
@@ -45,8 +45,8 @@ pub struct ConfigFlags {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     disable: Vec<String>,
     /// Security profile.
-    #[arg(long, value_enum)]
-    profile: Option<Profile>,
+    #[arg(long, value_parser = ["default", "hardened"])]
+    profile: Option<String>,
 }
 
 impl ConfigFlags {

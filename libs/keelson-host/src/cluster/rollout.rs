@@ -8,13 +8,14 @@ use super::config_store::ConcurrentChange;
 use super::nodes::ClusterNode;
 use crate::config::ClusterConfig;
 use crate::config::render::{Document, GENERATED_DIR, HostEnvironment, NodeDescription, NodeFiles};
+use crate::pki::ApiNames;
 
 /// Whether a change concerns a node's files, certificates or daemons.
 pub fn affects(old: &ClusterConfig, new: &ClusterConfig, node: &NodeDescription) -> bool {
     let host = HostEnvironment::default();
     NodeFiles::new(old, node, &host) != NodeFiles::new(new, node, &host)
         || old.components.gateway != new.components.gateway
-        || (node.raft_id.is_some() && old.api_names() != new.api_names())
+        || (node.raft_id.is_some() && ApiNames::configured(old) != ApiNames::configured(new))
 }
 
 pub fn restarts_daemons(configs: [&ClusterConfig; 2], node: &NodeDescription) -> bool {

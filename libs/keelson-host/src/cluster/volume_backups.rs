@@ -13,6 +13,7 @@ use volume_backup::secrets::{self, MASTER_KEY, SETTINGS_KEY, Settings};
 use super::api::ApiClient;
 use super::config_store::{SECRETS, random_hex};
 use crate::config::ClusterConfig;
+use crate::config::volume_backup::{backup_destination, node_backup_settings};
 use crate::pki;
 
 /// A copy of the master key. Backups contain it as a plain file, so that volumes can be restored without Keelson.
@@ -52,7 +53,7 @@ pub async fn read(api: &ApiClient) -> Result<VolumeBackupAccess> {
 /// removed, because the existing repositories depend on it.
 pub async fn publish(api: &ApiClient, config: &ClusterConfig, key_file: &Path) -> Result<()> {
     let secret = read_secret(api).await?;
-    let settings = config.volume_backup_settings();
+    let settings = node_backup_settings(config);
     if settings.is_none() && secret.is_null() {
         return Ok(());
     }
@@ -76,7 +77,7 @@ pub async fn publish(api: &ApiClient, config: &ClusterConfig, key_file: &Path) -
 
 /// Nodes take the directory's absence for an unmounted share, so it is created only when an operator applies settings.
 pub fn create_directory(config: &ClusterConfig) -> Result<()> {
-    let Some(Destination::Directory(directory)) = config.volume_backup_destination() else {
+    let Some(Destination::Directory(directory)) = backup_destination(config) else {
         return Ok(());
     };
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);

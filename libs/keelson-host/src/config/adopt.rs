@@ -68,7 +68,7 @@ pub fn from_settings(settings: &DaemonSettings<'_>, read: ReadFile<'_>) -> Resul
     network.mtu = proxy["mtu"].as_u64().and_then(|mtu| mtu.try_into().ok());
 
     let dns = text(&kubelet["clusterDNS"][0]).and_then(|address| address.parse().ok());
-    config.dns.address = dns.filter(|address| *address != config.dns_address());
+    config.dns.address = dns.filter(|address| *address != super::dns_address(&config));
     let issuer = server("--service-account-issuer").unwrap_or_else(|| ClusterConfig::default().issuer());
     config.api.service_account_issuer = Some(issuer).filter(|issuer| *issuer != config.issuer());
 

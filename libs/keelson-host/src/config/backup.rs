@@ -1,18 +1,14 @@
-//! The key `backup`, and the file with the S3 endpoint and credentials.
+//! The rules for the key `backup`, and its S3 URL.
 
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+pub use keelson_api::configuration::backup::{BackupSettings, DEFAULT_BACKUP_DIR, S3Settings};
 
 use super::rules::Problems;
-use super::schema::yaml_file;
-use super::volume_backup::{self, VolumeBackupSettings};
-use super::{ClusterConfig, HttpProxy};
+use super::{ClusterConfig, volume_backup};
 
-pub const DEFAULT_BACKUP_DIR: &str = "/var/backups/keelson";
 /// These are read-only for keelson-backup.service, or emptied by its end, a reboot, a restore or a reset.
 const UNUSABLE_DIRS: [&str; 12] = [
     "/boot",
@@ -28,81 +24,6 @@ const UNUSABLE_DIRS: [&str; 12] = [
     "/var/run",
     "/var/tmp",
 ];
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-pub struct BackupSettings {
-    /// Directory on the node that takes the backup.
-    pub folder: String,
-    /// Number of backups to keep.
-    #[schemars(range(min = 1, max = 65_535))]
-    pub keep: u16,
-    /// Encrypts the backups.
-    pub passphrase: Option<String>,
-    /// A file with the passphrase, instead of `passphrase`.
-    #[schemars(extend("format" = "text-file"))]
-    pub passphrase_file: Option<String>,
-    /// Bucket and prefix to upload to, as `s3://BUCKET/PREFIX`.
-    pub s3: Option<String>,
-    /// The S3 endpoint and credentials, or the path of their file.
-    #[schemars(transform = yaml_file)]
-    pub s3_config: Option<S3Settings>,
-    /// Also back up the data of local volumes, with restic.
-    pub volumes: Option<VolumeBackupSettings>,
-}
-
-impl Default for BackupSettings {
-    fn default() -> Self {
-        Self {
-            folder: DEFAULT_BACKUP_DIR.into(),
-            keep: 14,
-            passphrase: None,
-            passphrase_file: None,
-            s3: None,
-            s3_config: None,
-            volumes: None,
-        }
-    }
-}
-
-impl BackupSettings {
-    /// Called once `passphrase_file` has been replaced by the file's contents.
-    pub(super) fn inline_passphrase(&mut self) {
-        let text = self.passphrase.take().or_else(|| self.passphrase_file.take());
-        self.passphrase = text.map(|text| text.trim_end_matches(['\r', '\n']).to_owned());
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(deny_unknown_fields)]
-pub struct S3Settings {
-    /// URL of the server.
-    #[schemars(extend("format" = "endpoint"))]
-    pub endpoint: String,
-    /// The bucket's region.
-    #[serde(default = "default_region")]
-    pub region: String,
-    /// ID of the access key.
-    pub access_key_id: String,
-    /// Its secret.
-    pub secret_access_key: String,
-    /// The server's CA: PEM text, or the path of a file.
-    #[schemars(extend("format" = "pem"))]
-    pub ca_file: Option<String>,
-    /// Put the bucket in the hostname instead of the path.
-    #[serde(default)]
-    pub virtual_hosted_style: bool,
-    /// Delete no backups from the bucket, as when its lifecycle rules do that.
-    #[serde(default)]
-    pub keep_all: bool,
-    /// Overrides the cluster's `proxy`.
-    pub proxy: Option<HttpProxy>,
-}
-
-fn default_region() -> String {
-    "us-east-1".to_owned()
-}
 
 pub(super) fn check(config: &ClusterConfig, problems: &mut Problems) {
     let Some(backup) = &config.backup else { return };

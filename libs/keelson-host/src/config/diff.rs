@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::check::child_key;
+use super::volume_backup::backup_destination;
 use super::{ClusterConfig, file, http_proxy};
 use crate::system::fence_agent;
 
@@ -102,9 +103,7 @@ pub fn losses(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
 }
 
 fn location_of(config: &ClusterConfig) -> Option<String> {
-    config
-        .volume_backup_destination()
-        .map(|destination| destination.base_url())
+    backup_destination(config).map(|destination| destination.base_url())
 }
 
 fn flatten(key: String, value: Value, leaves: &mut BTreeMap<String, Value>) {

@@ -1,8 +1,5 @@
 //! `extraArgs`: the daemons' flags that have no key of their own.
 
-use schemars::Schema;
-use serde_json::json;
-
 use super::daemons::{PROXY, SCHEDULER, UNITS, unit_flags};
 use super::render::{FlagValue, NodeFiles};
 use super::rules::Problems;
@@ -43,19 +40,6 @@ const IDENTITY_FLAGS: &[&str] = &[
     "--root-dir",
     "--secure-port",
 ];
-
-pub(super) fn schema(schema: &mut Schema) {
-    let flags = json!({
-        "type": "object",
-        "propertyNames": {"type": "string", "format": "flag-name"},
-        "additionalProperties": {"type": "string", "format": "flag-value"},
-    });
-    schema.insert(
-        "properties".into(),
-        UNITS.iter().map(|(daemon, _)| (*daemon, flags.clone())).collect(),
-    );
-    schema.insert("additionalProperties".into(), false.into());
-}
 
 fn refusal(daemon: &str, flag: &str) -> Option<String> {
     // Only Prometheus uses this port, and upstream's kube-proxy may have it.

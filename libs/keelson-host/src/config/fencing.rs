@@ -1,96 +1,33 @@
-//! The key `fencing`: how each node is powered off.
+//! The rules for the key `fencing`, and each node's devices.
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use keelson_api::configuration::fencing::FenceDeviceSettings;
+pub use keelson_api::configuration::fencing::{FencedNodeSettings, FencingSettings};
 
 use super::ClusterConfig;
 use super::formats::consists_of;
 use super::rules::Problems;
-use super::schema::keys;
-use crate::system::fence_agent::{DEFAULT_TIMEOUT, FenceDevice};
+use crate::system::fence_agent::FenceDevice;
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-pub struct FencingSettings {
-    /// A fence agent on the control-plane nodes, such as `fence_redfish`, or the absolute path of your own command.
-    pub agent: String,
-    /// The agent's options for all nodes, such as `username` and `password`.
-    pub options: BTreeMap<String, String>,
-    /// The most nodes that can be fenced at the same time.
-    #[schemars(range(min = 1, max = 100))]
-    pub max_nodes: u8,
-    /// Power a fenced node on again once its pods have been deleted.
-    pub power_on: bool,
-    /// How long one call of an agent can take, in seconds. The default is 30.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 5, max = 600))]
-    pub timeout_seconds: Option<u16>,
-    /// The nodes that can be fenced, by name.
-    #[schemars(transform = keys("dns-name"))]
-    pub nodes: BTreeMap<String, FencedNodeSettings>,
-}
-
-impl Default for FencingSettings {
-    fn default() -> Self {
-        Self {
-            agent: "fence_ipmilan".into(),
-            options: BTreeMap::new(),
-            max_nodes: 1,
-            power_on: true,
-            timeout_seconds: None,
-            nodes: BTreeMap::new(),
-        }
-    }
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct FencedNodeSettings {
-    /// Overrides `fencing.agent`.
-    pub agent: Option<String>,
-    /// Options that select this node, such as the `ip` of its BMC. They override `fencing.options`.
-    pub options: BTreeMap<String, String>,
-    /// For a node with several power supplies, the device of each, such as the outlets of two PDUs. All must be off.
-    // Release 0.3.0 refuses settings with this key, so it never switches only one of the devices.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub devices: Vec<FenceDeviceSettings>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct FenceDeviceSettings {
-    /// Overrides the node's agent.
-    pub agent: Option<String>,
-    /// Options that select this device, such as `ip` and `plug`. They override the node's options.
-    pub options: BTreeMap<String, String>,
-}
-
-impl FencingSettings {
-    pub fn timeout(&self) -> Duration {
-        self.timeout_seconds
-            .map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
-    }
-
+impl FenceDevice {
     /// Empty if the node is not listed.
-    pub fn devices(&self, node: &str) -> Vec<FenceDevice> {
-        let Some(node) = self.nodes.get(node) else {
+    pub fn of_node(settings: &FencingSettings, node: &str) -> Vec<Self> {
+        let Some(node) = settings.nodes.get(node) else {
             return Vec::new();
         };
         let resolve = |device: &FenceDeviceSettings| {
-            let layers = [&self.options, &node.options, &device.options];
-            FenceDevice {
+            let layers = [&settings.options, &node.options, &device.options];
+            Self {
                 agent: device
                     .agent
                     .as_ref()
                     .or(node.agent.as_ref())
-                    .unwrap_or(&self.agent)
+                    .unwrap_or(&settings.agent)
                     .clone(),
                 options: layers.into_iter().flat_map(BTreeMap::clone).collect(),
-                timeout: self.timeout(),
+                timeout: settings.timeout(),
             }
         };
         if node.devices.is_empty() {
@@ -131,7 +68,7 @@ pub(super) fn check(config: &ClusterConfig, problems: &mut Problems) {
             );
         }
         // Powering off the wrong host, or one supply twice, would let a pod run twice.
-        for device in fencing.devices(name) {
+        for device in FenceDevice::of_node(fencing, name) {
             let message = match owners.insert(device, name) {
                 None => continue,
                 Some(other) if other == name => "lists the same device twice; give each its own options".to_owned(),
@@ -201,7 +138,10 @@ mod tests {
             ("two", &["pdu a 4 u 90s", "other b 5 u 90s"]),
             ("unlisted", &[]),
         ] {
-            assert_eq!(Vec::from_iter(settings.devices(node).iter().map(describe)), expected);
+            assert_eq!(
+                Vec::from_iter(FenceDevice::of_node(&settings, node).iter().map(describe)),
+                expected
+            );
         }
     }
 

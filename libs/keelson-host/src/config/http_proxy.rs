@@ -1,27 +1,11 @@
 //! The key `proxy`, rendered as the environment of the daemons that connect to the internet.
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-
-use super::ClusterConfig;
 use super::daemons::{API_SERVER, CONTAINERD, CONTROLLER_MANAGER};
 use super::formats::{consists_of, is_authority};
 use super::render::{NodeDescription, NodeFiles, WholeFile};
-use super::schema::items;
+use super::{ClusterConfig, HttpProxy};
 
 const UNITS: [&str; 3] = [CONTAINERD, API_SERVER, CONTROLLER_MANAGER];
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct HttpProxy {
-    /// `http://HOST:PORT`, or `http://USER:PASSWORD@HOST:PORT`.
-    #[schemars(extend("format" = "proxy-url"))]
-    pub url: String,
-    /// Domains, addresses and networks to reach directly.
-    #[serde(default)]
-    #[schemars(transform = items("no-proxy"))]
-    pub no_proxy: Vec<String>,
-}
 
 /// The host and port, if the URL is valid.
 pub fn address(url: &str) -> Option<&str> {
@@ -47,20 +31,6 @@ fn paths(unit: &str) -> [String; 2] {
 /// The unit that reads a file, if it is one of these.
 pub fn unit_of(path: &str) -> Option<&'static str> {
     UNITS.into_iter().find(|unit| paths(unit).iter().any(|own| own == path))
-}
-
-impl ClusterConfig {
-    /// `proxy` with the cluster's own names and networks. `hosts` is left out, or adding one would restart daemons
-    /// everywhere.
-    pub fn effective_proxy(&self) -> Option<HttpProxy> {
-        let mut proxy = self.proxy.clone()?;
-        let networks = self.network.pod_cidrs.iter().chain(&self.network.service_cidrs);
-        proxy.no_proxy.extend(networks.map(ToString::to_string));
-        proxy
-            .no_proxy
-            .extend([".svc".to_owned(), format!(".{}", self.network.domain)]);
-        Some(proxy)
-    }
 }
 
 pub(super) fn render(config: &ClusterConfig, node: &NodeDescription, files: &mut NodeFiles) {

@@ -1,12 +1,13 @@
-//! The cluster configuration file: its format, its validation, and what it means for the files of one node.
+//! The cluster configuration: its validation, and what it means for the files of one node.
 //!
-//! Nothing here changes a host or a cluster; `node::files` and `cluster::rollout` do.
+//! Its types are in `keelson-api`. Nothing here changes a host or a cluster; `node::files` and `cluster::rollout` do.
 
 pub mod adopt;
 pub mod arguments;
 pub mod backup;
 mod check;
 pub mod daemons;
+mod derived;
 pub mod diff;
 pub mod edit;
 mod extra_args;
@@ -16,18 +17,15 @@ mod flag_value;
 mod formats;
 mod hardened;
 pub(crate) mod http_proxy;
-mod kubelet_keys;
 pub mod manifest_folder;
-mod model;
 pub mod nodes;
 pub(crate) mod overrides;
 pub(crate) mod registries;
 pub mod render;
 pub mod rules;
-pub mod schema;
 #[cfg(test)]
 mod tests;
 pub mod volume_backup;
 
-pub use http_proxy::HttpProxy;
-pub use model::*;
+pub(crate) use derived::{ACME_KEYS, OIDC_FLAGS, dns_address};
+pub use keelson_api::configuration::*;

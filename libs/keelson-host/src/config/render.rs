@@ -332,7 +332,7 @@ impl NodeFiles {
             ("clusterDomain", json!(network.domain), Value::Null),
             (
                 "dnsAddresses",
-                json!(on.dns.then(|| config.dns_address()).as_slice()),
+                json!(on.dns.then(|| super::dns_address(config)).as_slice()),
                 Value::Null,
             ),
             ("mode", json!(mode), json!("auto")),
@@ -376,7 +376,7 @@ impl NodeFiles {
         if let Some(secondary) = config.host(&node.name).and_then(|host| host.secondary_address) {
             self.flag(KUBELET, "--node-ip", format!("{},{secondary}", node.address));
         }
-        self.key(Document::Kubelet, &["clusterDNS"], [config.dns_address()]);
+        self.key(Document::Kubelet, &["clusterDNS"], [super::dns_address(config)]);
         self.key(Document::Kubelet, &["clusterDomain"], &config.network.domain);
         let settings = NodeSettings::new(config, &node.name, node.raft_id.is_some());
         // Pods could be scheduled in the moment before a control plane node adds the taints.

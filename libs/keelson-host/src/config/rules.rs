@@ -105,7 +105,7 @@ fn networks(config: &ClusterConfig, problems: &mut Problems) {
 }
 
 fn certificates(config: &ClusterConfig, problems: &mut Problems) {
-    let lifetime = config.certificate_lifetime();
+    let lifetime = crate::pki::Lifetime::configured(config);
     if !lifetime.is_configured() {
         return;
     }
@@ -222,7 +222,7 @@ fn dns(config: &ClusterConfig, problems: &mut Problems) {
             .servers
             .iter()
             .map(String::as_str)
-            .any(|server| formats::server_address(server) == Some(config.dns_address()));
+            .any(|server| formats::server_address(server) == Some(super::dns_address(config)));
         problems.require(!loops, &key, "the cluster DNS cannot forward to itself");
     }
     let mut names = BTreeSet::from_iter(

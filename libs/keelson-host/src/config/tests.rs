@@ -395,7 +395,11 @@ api:
     let adopted = adopt::adopt(&|path| Ok(files.get(path).cloned())).unwrap();
     assert_eq!(adopted, config(body));
     assert_eq!(
-        format!("{} {}", adopted.api_names().kubernetes_address, adopted.dns_address()),
+        format!(
+            "{} {}",
+            crate::pki::ApiNames::configured(&adopted).kubernetes_address,
+            super::dns_address(&adopted)
+        ),
         "fd00:2::1 fd00:2::a"
     );
     assert_eq!(adopt::adopt(&|_| Ok(None)).unwrap(), config(""));
@@ -578,4 +582,9 @@ proptest! {
         config.backup.as_mut().unwrap().passphrase = Some(passphrase);
         prop_assert_eq!(load(&(file::to_yaml(&config).unwrap() + "# Overridden\n"), None), Ok(config));
     }
+}
+
+#[test]
+fn every_daemon_with_a_unit_takes_extra_args() {
+    assert_eq!(daemons::UNITS.map(|(name, _)| name), schema::DAEMONS_WITH_FLAGS);
 }

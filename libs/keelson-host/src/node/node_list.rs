@@ -74,8 +74,8 @@ impl NodeList {
 
     /// Sets the lifetime of future certificates and the API servers' names. Returns whether the names changed.
     pub fn configure(&mut self, config: &ClusterConfig) -> Result<bool> {
-        config.certificate_lifetime().write(&self.pki())?;
-        let names = config.api_names();
+        crate::pki::Lifetime::configured(config).write(&self.pki())?;
+        let names = crate::pki::ApiNames::configured(config);
         if names == self.api_names {
             return Ok(false);
         }

@@ -29,10 +29,8 @@ pub const TIMER: SystemdTimer = SystemdTimer {
 
 /// The configured lifetime of certificates.
 pub fn lifetime() -> Result<pki::Lifetime> {
-    Ok(super::files::applied()?
-        .unwrap_or_default()
-        .config
-        .certificate_lifetime())
+    let applied = super::files::applied()?.unwrap_or_default();
+    Ok(pki::Lifetime::configured(&applied.config))
 }
 
 /// Renews this node's certificates if one expires soon or the cluster's CAs have changed.

@@ -6,8 +6,7 @@ use keelson_api::names::{
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The defaults of the cluster configuration.
-pub const DOMAIN: &str = "cluster.local";
-pub const SERVICE_CIDR: &str = "10.96.0.0/16";
+pub use keelson_api::configuration::{DOMAIN, SERVICE_CIDR};
 
 /// A certificate to issue.
 #[derive(Debug, Clone, PartialEq, Eq)]

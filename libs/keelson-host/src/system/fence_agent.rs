@@ -6,11 +6,11 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+pub use keelson_api::configuration::fencing::DEFAULT_TIMEOUT;
 
 use super::host;
 
 /// Enough for most BMCs. An agent that sees no change polls 20 times, which can take longer.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_MESSAGE_CHARS: usize = 300;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

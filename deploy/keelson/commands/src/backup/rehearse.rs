@@ -11,6 +11,7 @@ use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_store::{Revision, StoredConfig};
 use keelson_host::cluster::{config_objects, nodes, volume_backups};
 use keelson_host::config::ClusterConfig;
+use keelson_host::config::volume_backup::backup_destination;
 use keelson_host::node::bundle::{JoinBundle, NodeDescription};
 use keelson_host::node::{
     ADMIN_KUBECONFIG, CLUSTER_DIR, NodeList, agent, bootstrap, files, preflight, rehearsal, rehearsal_volumes, units,
@@ -142,7 +143,7 @@ fn download_volumes(
     arguments: &RehearsalArguments,
     s3_config: Option<&Path>,
 ) -> Result<()> {
-    let Some(Destination::Directory(target)) = copy.volume_backup_destination() else {
+    let Some(Destination::Directory(target)) = backup_destination(copy) else {
         ensure!(
             arguments.volumes.is_empty(),
             "--volumes: the backed-up cluster had no volume backups"
@@ -216,6 +217,6 @@ mod tests {
             assert!(!text.contains(trace), "{trace}: {text}");
         }
         let local = Destination::Directory(format!("{}/volumes", rehearsal::BACKUP_DIR));
-        assert!(copy.volume_backup_destination() == Some(local));
+        assert!(backup_destination(&copy) == Some(local));
     }
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use keelson_host::config::ClusterConfig;
 use keelson_host::config::backup::S3Url;
+use keelson_host::config::volume_backup::backup_destination;
 use keelson_host::system::output::{self, Progress};
 use tempfile::NamedTempFile;
 use volume_backup::{Destination, RepositoryPath};
@@ -32,7 +33,7 @@ impl VolumeSource {
     /// `None` if the cluster has no volume backups. `s3_config` replaces the settings in the backup, whose key may have
     /// been changed since.
     pub(super) fn of(config: &ClusterConfig, s3_config: Option<&Path>) -> Result<Option<Self>> {
-        let s3 = match config.volume_backup_destination() {
+        let s3 = match backup_destination(config) {
             None => return Ok(None),
             Some(Destination::Directory(directory)) => return Ok(Some(Self::Directory(directory.into()))),
             Some(Destination::S3(s3)) => s3,

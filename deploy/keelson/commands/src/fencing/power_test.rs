@@ -25,7 +25,7 @@ pub struct TestArguments {
 pub(super) fn run(arguments: &TestArguments) -> Result<()> {
     let name = &arguments.node;
     let api = load_node_list()?.api()?;
-    let devices = block_on(host::settings(&api))??.devices(name);
+    let devices = FenceDevice::of_node(&block_on(host::settings(&api))??, name);
     ensure!(!devices.is_empty(), "fencing.nodes does not list {name}");
     ensure!(
         this_node().is_some_and(|own| own.name != *name),

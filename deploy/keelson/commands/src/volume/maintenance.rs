@@ -10,6 +10,7 @@ use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::volume_backups::{self, VolumeBackupAccess};
 use keelson_host::config::ClusterConfig;
 use keelson_host::config::volume_backup::Retention;
+use keelson_host::config::volume_backup::backup_destination;
 use keelson_host::system::{block_on, output};
 use local_volumes::backup::{BackupStatus, Verification};
 use serde_json::json;
@@ -36,7 +37,7 @@ const DELETED_CLAIMS: &str = "keelson-deleted-claims";
 
 /// `config` has its sealed keys.
 pub fn run(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
-    let Some((settings, destination)) = config.volume_backups().zip(config.volume_backup_destination()) else {
+    let Some((settings, destination)) = config.volume_backups().zip(backup_destination(config)) else {
         return Ok(());
     };
     let repositories = Repositories::new(VolumeBackupAccess {

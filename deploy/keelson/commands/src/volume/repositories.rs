@@ -8,6 +8,7 @@ use keelson_api::volume_backup::{StoredBackup, VolumeMode};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::volume_backups::{self, VolumeBackupAccess};
 use keelson_host::config::backup::S3Settings;
+use keelson_host::config::volume_backup::{backup_destination, node_backup_settings};
 use keelson_host::config::{ClusterConfig, HttpProxy};
 use keelson_host::system::{block_on, host, output};
 use tempfile::TempDir;
@@ -249,7 +250,7 @@ pub fn check_access(config: &ClusterConfig) -> Result<()> {
 }
 
 fn check_keys(config: &ClusterConfig) -> Result<()> {
-    let Some(settings) = config.volume_backup_settings() else {
+    let Some(settings) = node_backup_settings(config) else {
         return Ok(());
     };
     if let Destination::S3(s3) = &settings.destination {
@@ -261,7 +262,7 @@ fn check_keys(config: &ClusterConfig) -> Result<()> {
         })?;
     }
     check_can_unlock(&settings.destination).context("backup.volumes: the nodes' key")?;
-    let own = config.volume_backup_destination();
+    let own = backup_destination(config);
     own.filter(|own| *own != settings.destination)
         .map_or(Ok(()), |own| check_can_unlock(&own))
         .context("backup.volumes: the key in s3Config")

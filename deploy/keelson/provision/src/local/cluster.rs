@@ -245,7 +245,7 @@ impl LocalCluster {
             nodes: self.nodes().into_iter().map(node).collect(),
             other_servers: Vec::new(),
             virtual_address: None,
-            api_names: self.config.api_names(),
+            api_names: keelson_host::pki::ApiNames::configured(&self.config),
         }
     }
 }

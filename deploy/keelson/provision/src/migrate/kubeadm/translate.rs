@@ -294,7 +294,7 @@ fn certificate_names(host: &KubeadmHost<'_>, config: &ClusterConfig) -> Vec<Stri
     let own = json!([
         host.host.name,
         host.host.address,
-        config.api_names().kubernetes_address,
+        keelson_host::pki::ApiNames::configured(config).kubernetes_address,
         "127.0.0.1",
         "localhost",
         "kubernetes",

@@ -1,7 +1,13 @@
-//! The configuration's types. The JSON schema and the reference page derive from them and their comments.
+//! The keys of the cluster configuration, in its file and in the ClusterConfiguration. The schemas of both and the
+//! reference page derive from these types and their comments.
 //!
 //! Unknown keys are errors here too, so that a node never applies only part of a newer release's configuration. A key
 //! that release 0.2.0 lacks must therefore not be serialized while it is unset.
+
+pub mod backup;
+pub mod fencing;
+mod kubelet_keys;
+pub mod schema;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,16 +17,17 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::backup::BackupSettings;
-use super::fencing::FencingSettings;
-use super::http_proxy::HttpProxy;
-use super::kubelet_keys::KubeletKeys;
-use super::schema::{Labels, items, keys, yaml_file};
-use crate::pki::{self, DOMAIN, SERVICE_CIDR};
+use self::backup::{BackupSettings, VolumeBackupSettings};
+use self::fencing::FencingSettings;
+use self::kubelet_keys::KubeletKeys;
+use self::schema::{Labels, extra_args, items, keys, yaml_file};
 
-pub(crate) const API_VERSION: &str = "config.keelson.dev/v1";
-pub(crate) const POD_CIDR: &str = "10.244.0.0/16";
-pub(crate) const KIND: &str = "ClusterConfiguration";
+/// Of the file. The object is in `keelson.dev/v1`.
+pub const API_VERSION: &str = "config.keelson.dev/v1";
+pub const POD_CIDR: &str = "10.244.0.0/16";
+pub const SERVICE_CIDR: &str = "10.96.0.0/16";
+pub const DOMAIN: &str = "cluster.local";
+pub const KIND: &str = "ClusterConfiguration";
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
@@ -56,7 +63,7 @@ pub struct ClusterConfig {
     pub scheduler: Option<Value>,
     /// Flags that have no key of their own, by daemon and without the dashes, as in `kube-apiserver: {event-ttl: 2h}`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(transform = super::extra_args::schema)]
+    #[schemars(transform = extra_args)]
     pub extra_args: BTreeMap<String, BTreeMap<String, String>>,
     /// Settings for some of the nodes. Later groups override earlier ones.
     pub node_groups: Vec<NodeGroup>,
@@ -150,28 +157,25 @@ impl ClusterConfig {
         self.network.service_cidrs.first().copied().unwrap_or_default()
     }
 
-    pub(crate) fn dns_address(&self) -> IpAddr {
-        self.dns
-            .address
-            .unwrap_or_else(|| pki::nth_address(self.primary_service_cidr(), 10))
-    }
-
-    pub(crate) fn issuer(&self) -> String {
+    pub fn issuer(&self) -> String {
         let derived = || format!("https://kubernetes.default.svc.{}", self.network.domain);
         self.api.service_account_issuer.clone().unwrap_or_else(derived)
     }
 
-    pub fn api_names(&self) -> pki::ApiNames {
-        let virtual_address = self.api.virtual_address.map(|address| address.to_string());
-        pki::ApiNames {
-            domain: self.network.domain.clone(),
-            kubernetes_address: pki::first_address(self.primary_service_cidr()),
-            extra: self.api.extra_names.iter().cloned().chain(virtual_address).collect(),
-        }
+    /// `proxy` with the cluster's own names and networks. `hosts` is left out, or adding one would restart daemons
+    /// everywhere.
+    pub fn effective_proxy(&self) -> Option<HttpProxy> {
+        let mut proxy = self.proxy.clone()?;
+        let networks = self.network.pod_cidrs.iter().chain(&self.network.service_cidrs);
+        proxy.no_proxy.extend(networks.map(ToString::to_string));
+        proxy
+            .no_proxy
+            .extend([".svc".to_owned(), format!(".{}", self.network.domain)]);
+        Some(proxy)
     }
 
-    pub(crate) fn certificate_lifetime(&self) -> pki::Lifetime {
-        pki::Lifetime::new(self.certificate_lifetime.as_deref().and_then(times::duration::parse))
+    pub fn volume_backups(&self) -> Option<&VolumeBackupSettings> {
+        self.backup.as_ref()?.volumes.as_ref()
     }
 
     pub fn host(&self, name: &str) -> Option<&Host> {
@@ -179,7 +183,7 @@ impl ClusterConfig {
     }
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
     #[default]
@@ -324,17 +328,6 @@ pub struct Oidc {
     #[schemars(extend("format" = "flag-value"))]
     pub console_client_id: Option<String>,
 }
-
-/// The keys of `api.oidc` that are flags of kube-apiserver.
-pub(crate) const OIDC_FLAGS: [(&str, &str); 7] = [
-    ("issuerURL", "--oidc-issuer-url"),
-    ("clientID", "--oidc-client-id"),
-    ("usernameClaim", "--oidc-username-claim"),
-    ("usernamePrefix", "--oidc-username-prefix"),
-    ("groupsClaim", "--oidc-groups-claim"),
-    ("groupsPrefix", "--oidc-groups-prefix"),
-    ("consoleClientID", "--console-client-id"),
-];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
@@ -513,6 +506,18 @@ pub struct LoadBalancer {
     pub pools: Vec<String>,
 }
 
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct HttpProxy {
+    /// `http://HOST:PORT`, or `http://USER:PASSWORD@HOST:PORT`.
+    #[schemars(extend("format" = "proxy-url"))]
+    pub url: String,
+    /// Domains, addresses and networks to reach directly.
+    #[serde(default)]
+    #[schemars(transform = items("no-proxy"))]
+    pub no_proxy: Vec<String>,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Acme {
@@ -539,16 +544,6 @@ pub struct Acme {
     #[schemars(extend("format" = "go-duration"))]
     pub dns_wait: Option<String>,
 }
-
-/// Each key of `acme`, and its key in the ConfigMap.
-pub(crate) const ACME_KEYS: [(&str, &str); 6] = [
-    ("email", "email"),
-    ("server", "server"),
-    ("profile", "profile"),
-    ("ca", "ca.crt"),
-    ("dnsURL", "dns-url"),
-    ("dnsWait", "dns-wait"),
-];
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]

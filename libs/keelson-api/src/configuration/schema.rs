@@ -1,4 +1,4 @@
-//! The JSON schema of the configuration file, derived from [`ClusterConfig`]. String formats are in [`super::formats`].
+//! The JSON schema of the configuration file, derived from [`ClusterConfig`]. `keelson-host` checks its string formats.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -9,6 +9,16 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 
 use super::{API_VERSION, ClusterConfig, KIND};
+
+/// The keys of `extraArgs`.
+pub const DAEMONS_WITH_FLAGS: [&str; 6] = [
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kubelet",
+    "kube-proxy",
+    "keelson-gateway",
+];
 
 pub static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
     let settings = SchemaSettings::draft07()
@@ -49,22 +59,33 @@ fn formatted(format: &str) -> Value {
 }
 
 /// Gives the items of a list a format.
-pub(crate) fn items(format: &'static str) -> impl FnMut(&mut Schema) {
+pub(super) fn items(format: &'static str) -> impl FnMut(&mut Schema) {
     move |schema| drop(schema.insert("items".into(), formatted(format)))
 }
 
 /// Gives the keys of a map a format.
-pub(crate) fn keys(format: &'static str) -> impl FnMut(&mut Schema) {
+pub(super) fn keys(format: &'static str) -> impl FnMut(&mut Schema) {
     move |schema| drop(schema.insert("propertyNames".into(), formatted(format)))
 }
 
 /// Lets the path of a file stand for a section.
-pub(crate) fn yaml_file(schema: &mut Schema) {
+pub(super) fn yaml_file(schema: &mut Schema) {
     schema.insert("type".into(), json!(["object", "string"]));
     schema.insert("format".into(), "yaml-file".into());
 }
 
-pub(crate) struct Labels;
+pub(super) fn extra_args(schema: &mut Schema) {
+    let flags = json!({
+        "type": "object",
+        "propertyNames": {"type": "string", "format": "flag-name"},
+        "additionalProperties": {"type": "string", "format": "flag-value"},
+    });
+    let daemons = DAEMONS_WITH_FLAGS.iter().map(|daemon| (*daemon, flags.clone()));
+    schema.insert("properties".into(), daemons.collect());
+    schema.insert("additionalProperties".into(), false.into());
+}
+
+pub(super) struct Labels;
 
 impl JsonSchema for Labels {
     fn schema_name() -> Cow<'static, str> {
@@ -76,6 +97,6 @@ impl JsonSchema for Labels {
     }
 }
 
-pub(crate) fn strings(list: &Value) -> impl Iterator<Item = &str> {
+pub fn strings(list: &Value) -> impl Iterator<Item = &str> {
     list.as_array().into_iter().flatten().filter_map(Value::as_str)
 }
