@@ -4,6 +4,7 @@
 //! certificate. Everything else starts once [`identity`] has that certificate, and gets a [`Context`].
 
 mod applied_keys;
+mod cluster_configuration;
 mod context;
 pub mod fencing;
 mod flags;
@@ -69,6 +70,7 @@ fn start_features(context: &Context, configuration: watch::Receiver<Option<NodeC
     node_agent::start(context, configuration);
     if context.node.raft_id.is_some() {
         operations::start(context);
+        cluster_configuration::start(context);
     }
     fencing::start(context);
     manifests::start(context);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api::Error;
 use daemon::Shutdown;
+use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
 use registry::Registry;
 use semver::Version;
@@ -29,20 +30,19 @@ pub(crate) async fn keep_installed(registry: Arc<Registry>, config: Config, shut
         config: &config,
     };
     let failure_log = FailureLog::new("install the API group keelson.dev", "check its CRDs");
-    let mut retry_delay = RETRY_DELAY;
+    let mut backoff = Backoff::new(RETRY_DELAY, RESYNC_INTERVAL);
     let mut is_installed = false;
     loop {
         let delay = match install(&boot, is_installed).await {
             Ok(()) => {
                 failure_log.succeeded();
                 is_installed = true;
-                retry_delay = RETRY_DELAY;
+                backoff.reset();
                 RESYNC_INTERVAL
             }
             Err(error) => {
                 failure_log.failed(&error);
-                retry_delay = RESYNC_INTERVAL.min(retry_delay * 2);
-                retry_delay
+                backoff.next_delay()
             }
         };
         if shutdown.run_until(tokio::time::sleep(delay)).await.is_none() {
@@ -55,6 +55,7 @@ pub(crate) async fn keep_installed(registry: Arc<Registry>, config: Config, shut
 async fn install(boot: &Bootstrap<'_>, is_installed: bool) -> Result<(), Error> {
     // One failure must not block the other CRDs.
     let mut outcome = Ok(());
+    // Not kept between the calls, because as trees they take more memory than their construction takes time.
     for mut wanted in keelson_api::definitions() {
         wanted["metadata"]["annotations"][RELEASE_ANNOTATION] = env!("CARGO_PKG_VERSION").into();
         let update = |present: &Value, wanted: &Value| updated(present, wanted, is_installed);

@@ -14,6 +14,7 @@ use keelson_host::config::nodes::NodeSettings;
 use super::cluster::{LiveCluster, pending};
 use super::plan::{Outcome, Pass};
 use super::step::{Fatal, ObservedNode, Procedure};
+use crate::cluster_configuration;
 
 pub(super) struct ReconfigureProcedure<'a> {
     pub cluster: &'a LiveCluster<'a>,
@@ -38,6 +39,9 @@ impl ReconfigureProcedure<'_> {
     }
 
     fn superseded(&self) -> Fatal {
+        if self.settings.generation.is_some() {
+            return Fatal("a later change has replaced this one".into());
+        }
         let revision = &self.settings.revision;
         Fatal(format!(
             "{revision} is not the next revision; run `keelson config apply`"
@@ -67,9 +71,10 @@ impl ReconfigureProcedure<'_> {
                 None => backup_record::delete(api).await?,
             }
         }
-        let author = match operation.annotation(OPERATOR_ANNOTATION) {
-            Some(operator) => operator.to_owned(),
-            None => format!("the NodeOperation {}", operation.name()),
+        let author = match (operation.annotation(OPERATOR_ANNOTATION), self.settings.generation) {
+            (Some(operator), _) => operator.to_owned(),
+            (None, Some(generation)) => format!("generation {generation} of the ClusterConfiguration"),
+            (None, None) => format!("the NodeOperation {}", operation.name()),
         };
         let origin = format!("applied at {:.0} by {author}", jiff::Timestamp::now());
         for (revision, origin) in [(&previous, "the first on record"), (&next, &origin)] {
@@ -91,7 +96,17 @@ impl ReconfigureProcedure<'_> {
 
 impl Procedure for ReconfigureProcedure<'_> {
     async fn plan(&self) -> Result<Pass> {
-        let (stored, next) = self.read().await?;
+        let (mut stored, _) = self.read().await?;
+        let revision = &self.settings.revision;
+        let mut losses = None;
+        if let Some(generation) = self
+            .settings
+            .generation
+            .filter(|_| stored.next.is_none() && !self.is_rollback())
+        {
+            losses = cluster_configuration::stage(self.cluster.api, &mut stored, generation, revision).await?;
+        }
+        let next = stored.next.as_ref().filter(|next| next.id == *revision);
         let all = nodes::list(self.cluster.api).await?;
         let nodes: Vec<&ClusterNode> = match next {
             None if self.is_rollback() => Vec::new(),
@@ -111,6 +126,11 @@ impl Procedure for ReconfigureProcedure<'_> {
         };
         Ok(Pass {
             nodes: nodes.into_iter().map(pending).collect(),
+            notices: losses
+                .into_iter()
+                .flatten()
+                .map(|loss| format!("warning: {loss}"))
+                .collect(),
             ..Pass::default()
         })
     }

@@ -32,6 +32,7 @@ mod node_addresses;
 mod node_certificate;
 mod node_restriction;
 mod node_token;
+mod own_definitions;
 mod own_objects;
 mod owner_references;
 mod plugins;
@@ -248,6 +249,7 @@ impl AdmissionChain {
             Box::new(claim_status::ClaimStatusAuthorization),
         ));
         plugins.push(("PodCertificateSigning", Box::new(certificates::PodCertificateSigning)));
+        plugins.push(("KeelsonDefinitions", Box::new(own_definitions::OwnDefinitions)));
         plugins.push(("VolumeRestoreSource", Box::new(volume_restores::VolumeRestoreSource)));
         let links = plugins.into_iter().map(|(name, plugin)| EnabledPlugin {
             plugin,

@@ -69,3 +69,88 @@ async fn node_operations_are_validated() {
         assert_eq!(code.is_success(), is_allowed, "{body}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_configuration_refuses_secrets_and_keeps_everything_else() {
+    const CONFIGURATIONS: &str = "/apis/keelson.dev/v1/clusterconfigurations";
+    let (_server, admin) = TestApiServer::start().await;
+    eventually(&admin, CONFIGURATIONS).await;
+    let create = |name: &str, spec| {
+        let object = json!({"apiVersion": "keelson.dev/v1", "kind": "ClusterConfiguration", "metadata": {"name": name}, "spec": spec});
+        admin.create(CONFIGURATIONS, object)
+    };
+    let unpinned = json!([{"path": "/a", "secretKeyRef": {"name": "a", "key": "a"}}]);
+    for (name, spec, expected) in [
+        ("other", json!({}), "the name must be cluster"),
+        ("cluster", json!({"backup": {"passphrase": "a"}}), "is secret"),
+        (
+            "cluster",
+            json!({"backup": {"passphraseFile": "/a"}}),
+            "spec.secretValues",
+        ),
+        ("cluster", json!({"proxy": {"url": "http://a:b@proxy:1"}}), "is secret"),
+        (
+            "cluster",
+            json!({"registries": {"configs": {"a": {"auth": {"password": "a"}}}}}),
+            "is secret",
+        ),
+        (
+            "cluster",
+            json!({"registries": "registries.yaml"}),
+            "must be of type object",
+        ),
+        ("cluster", json!({"secretValues": unpinned}), "sha256"),
+    ] {
+        let (code, body) = create(name, spec).await;
+        assert_eq!(code, StatusCode::UNPROCESSABLE_ENTITY, "{body}");
+        assert!(body["message"].as_str().unwrap().contains(expected), "{body}");
+    }
+    let spec = json!({
+        "api": {"audit": {"policy": {"rules": [{"level": "None"}]}}},
+        "backup": {"s3Config": {"endpoint": "https://s3", "accessKeyId": "a"}},
+        "extraArgs": {"kubelet": {"v": "2"}},
+        "hosts": [{"name": "a", "address": "10.0.0.1", "labels": {"a": "b"}}],
+        "kubelet": {"memoryThrottlingFactor": 0.5, "reservedMemory": [{"numaNode": 0}]},
+        "manifests": {"a.yaml": "text"},
+        "proxy": {"url": "http://proxy:1"},
+        "scheduler": {"profiles": [{"schedulerName": "a"}]},
+    });
+    let (code, created) = create("cluster", spec.clone()).await;
+    assert_eq!((code, &created["spec"]), (StatusCode::CREATED, &spec), "{created}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn definitions_take_the_permission_to_write_their_objects() {
+    const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+    let (server, admin) = TestApiServer::start().await;
+    let definition = |name: &str| format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");
+    let own = definition("clusterconfigurations.keelson.dev");
+    let other = definition("gateways.gateway.networking.k8s.io");
+    eventually(&admin, &own).await;
+    eventually(&admin, &other).await;
+    let rules = json!([{"apiGroups": ["apiextensions.k8s.io"], "resources": ["*"], "verbs": ["*"]}]);
+    let metadata = json!({"name": "operator"});
+    let role = json!({"metadata": metadata, "rules": rules});
+    admin.create(&format!("{RBAC}/clusterroles"), role).await;
+    let binding = json!({
+        "metadata": metadata,
+        "roleRef": {"kind": "ClusterRole", "name": "operator"},
+        "subjects": [{"kind": "User", "name": "bob"}],
+    });
+    admin.create(&format!("{RBAC}/clusterrolebindings"), binding).await;
+    let operator = server.client("bob");
+    eventually(&operator, &own).await;
+    for (client, path, expected) in [
+        (&operator, &own, StatusCode::FORBIDDEN),
+        (&operator, &other, StatusCode::OK),
+        (&admin, &own, StatusCode::OK),
+    ] {
+        let patch = json!({"metadata": {"labels": {"a": "b"}}});
+        let (code, body) = super::custom::patch(client, path, "application/merge-patch+json", patch).await;
+        assert_eq!(code, expected, "{body}");
+    }
+    let (code, body) = operator
+        .call(::http::Method::DELETE, &own, "application/json", json!({}))
+        .await;
+    assert_eq!(code, StatusCode::FORBIDDEN, "{body}");
+}

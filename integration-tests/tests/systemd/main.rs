@@ -7,6 +7,7 @@ mod cluster_config;
 mod cluster_services;
 mod cluster_upgrade;
 mod coexistence;
+mod config_resource;
 mod containerd_registries;
 mod faults;
 mod fencing;

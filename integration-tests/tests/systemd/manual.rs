@@ -68,6 +68,7 @@ const ORDER: [&str; 21] = [
 const TESTED_SEPARATELY: &[&str] = &[
     crate::cluster_config::PAGE,
     crate::cluster_apply::PAGE,
+    crate::config_resource::PAGE,
     crate::fencing::PAGE,
     crate::migration::PAGE,
     crate::migration::COMPONENTS_PAGE,

@@ -118,6 +118,7 @@ annotations:
   - keelson.dev/bundle-version
   - keelson.dev/command
   - keelson.dev/config
+  - keelson.dev/config-values
   - keelson.dev/copied-at
   - keelson.dev/copies-volumes
   - keelson.dev/copy-error
@@ -125,6 +126,7 @@ annotations:
   - keelson.dev/copy-source-claim
   - keelson.dev/discard
   - keelson.dev/enforce-dra-authorization
+  - keelson.dev/exported
   - keelson.dev/gateway-class
   - keelson.dev/ingress-class
   - keelson.dev/joins-as

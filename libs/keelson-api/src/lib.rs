@@ -4,6 +4,7 @@
 //! A released field keeps its name and meaning. New fields are optional, because older daemons read the same objects. A
 //! request with a field that a daemon does not know is left to a newer one, so the specs of requests deny unknown fields.
 
+pub mod cluster_configuration;
 mod conditions;
 pub mod configuration;
 mod definition;
@@ -25,6 +26,7 @@ pub const VERSION: &str = "v1";
 /// The CustomResourceDefinitions of the group.
 pub fn definitions() -> Vec<Value> {
     vec![
+        cluster_configuration::definition(),
         node_agent::definition(),
         node_operation::definition(),
         volume_backup::definition(),

@@ -143,9 +143,12 @@ fn default_timeout() -> i32 {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [{"rule": "self == oldSelf", "message": "reconfigure is immutable"}]))]
 pub struct Reconfigure {
-    /// The revision that `keelson config apply` has stored as the next one.
+    /// The revision to roll out. `keelson config apply` has stored it as the next one, unless `generation` is set.
     #[schemars(length(min = 1, max = 64))]
     pub revision: String,
+    /// The generation of the ClusterConfiguration from which the operation makes that revision.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub generation: Option<i64>,
     /// Do not roll back if a node comes under pressure or its pods stop being Ready.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ignore_workloads: bool,

@@ -8,3 +8,15 @@ pub mod config;
 pub mod node;
 pub mod pki;
 pub mod system;
+
+#[cfg(test)]
+mod tests {
+    use keelson_api::names;
+
+    /// These crates do not import the names, because every change of a kind would then recompile all daemons.
+    #[test]
+    fn client_and_daemon_spell_the_shared_names_alike() {
+        assert_eq!(client::PROBLEM_ANNOTATION, names::PROBLEM_ANNOTATION);
+        assert_eq!(daemon::access::API_SERVERS_GROUP, names::API_SERVERS_GROUP);
+    }
+}

@@ -9,9 +9,10 @@ use keelson_api::node_operation::{OperationType, Phase};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_sealed::LostPart;
 use keelson_host::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::cluster::lease::RolloutLease;
 use keelson_host::cluster::workloads::WorkloadsFlag;
-use keelson_host::cluster::{config_objects, nodes, volume_backups};
+use keelson_host::cluster::{config_objects, config_staging, nodes, volume_backups};
 use keelson_host::config::file::{self, ConfigFile};
 use keelson_host::config::{ClusterConfig, adopt, diff, schema};
 use keelson_host::node::host_state::HostState;
@@ -23,35 +24,46 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
 use super::operation::Operation;
-use super::{backup, config_rollout, manifests, operation};
+use super::{backup, config_resource, config_rollout, manifests, operation};
 
 const ROLLBACK: &str = "config rollback";
 
 /// View and change the cluster configuration.
 #[derive(clap::Subcommand)]
 pub enum ConfigCommand {
-    /// Print the cluster's configuration, including passwords, and what overrides it. Run on a control plane node.
-    Get,
-    /// Show what applying a file would change. Run on a control plane node.
-    Diff(FileArgument),
-    /// Change the configuration, one node at a time, and roll back if a node fails. Run on a control plane node.
+    /// Print the cluster's configuration, including passwords, and what overrides it.
+    Get(KubeconfigFlags),
+    /// Show what applying a file would change.
+    Diff {
+        #[command(flatten)]
+        file: FileArgument,
+        #[command(flatten)]
+        access: KubeconfigFlags,
+    },
+    /// Change the configuration, one node at a time, and roll back if a node fails.
     Apply {
         #[command(flatten)]
         file: FileArgument,
         #[command(flatten)]
         workloads: WorkloadsFlag,
+        #[command(flatten)]
+        access: KubeconfigFlags,
     },
-    /// List the last ten configurations and what each changed, or print one. Run on a control plane node.
+    /// List the last ten configurations and what each changed, or print one.
     History {
         /// The revision to print, including its passwords.
         revision: Option<usize>,
+        #[command(flatten)]
+        access: KubeconfigFlags,
     },
-    /// Return to an earlier configuration, one node at a time. Run on a control plane node.
+    /// Return to an earlier configuration, one node at a time.
     Rollback {
         /// Its number in `keelson config history` [default: the one before the last change, finished or not].
         revision: Option<usize>,
         #[command(flatten)]
         workloads: WorkloadsFlag,
+        #[command(flatten)]
+        access: KubeconfigFlags,
     },
     /// Hold the rollout Lease until standard input ends. Used by `keelson apply`.
     #[command(hide = true)]
@@ -103,26 +115,41 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
             block_on(containerd::update(files::host_environment().cgroup_driver, &registries))??;
             output::line("containerd's configuration is up to date");
         }
-        ConfigCommand::Get => Cluster::open()?.print()?,
-        ConfigCommand::Diff(FileArgument { file }) => {
-            let cluster = Cluster::open()?;
-            print_changes(&cluster.compare_file(file)?);
-            block_on(cluster.check_reports())??;
-        }
-        ConfigCommand::Apply { file, workloads } => {
+        ConfigCommand::Get(access) => Cluster::open_with(access)?.print()?,
+        ConfigCommand::Diff { file, access } => match access.workstation_client()? {
+            Some(api) => drop(block_on(config_resource::print_changes(
+                &api,
+                ConfigFile::read(&file.file)?,
+            ))??),
+            None => {
+                let cluster = Cluster::open()?;
+                print_changes(&cluster.compare_file(&file.file)?);
+                block_on(cluster.check_reports())??;
+            }
+        },
+        ConfigCommand::Apply {
+            file,
+            workloads,
+            access,
+        } => {
             let file = ConfigFile::read(&file.file)?;
-            let wanted = |cluster: &Cluster| check(file, Some(&cluster.current));
-            change("config apply", workloads, wanted)?;
+            match access.workstation_client()? {
+                Some(api) => block_on(config_resource::apply(&api, file, workloads))??,
+                None => change("config apply", workloads, |cluster| check(file, Some(&cluster.current)))?,
+            }
         }
-        ConfigCommand::History { revision: None } => block_on(Cluster::open()?.print_history())?,
-        ConfigCommand::History { revision } => print_file(&Cluster::open()?.earlier_file(*revision)?),
-        ConfigCommand::Rollback { revision, workloads } => {
-            let wanted = |cluster: &Cluster| {
-                let file = ConfigFile::parse("-".as_ref(), &cluster.earlier_file(*revision)?)?;
-                check(file, Some(&cluster.current))
-            };
-            change(ROLLBACK, workloads, wanted)?;
+        ConfigCommand::History { revision, access } => {
+            let cluster = Cluster::open_with(access)?;
+            match revision {
+                None => block_on(cluster.print_history())?,
+                Some(_) => print_file(&cluster.earlier_file(*revision)?),
+            }
         }
+        ConfigCommand::Rollback {
+            revision,
+            workloads,
+            access,
+        } => rollback(*revision, workloads, access)?,
         ConfigCommand::Hold { holder } => {
             let lease = RolloutLease::acquire_for(&node_list()?.api()?, holder, Duration::ZERO)?;
             keelson_core::fleet::remote::stay_until_released(|| lease.check())?;
@@ -132,6 +159,25 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn rollback(revision: Option<usize>, workloads: &WorkloadsFlag, access: &KubeconfigFlags) -> Result<()> {
+    let earlier = |cluster: &Cluster| ConfigFile::parse("-".as_ref(), &cluster.earlier_file(revision)?);
+    let Some(api) = access.workstation_client()? else {
+        return change(ROLLBACK, workloads, |cluster| {
+            check(earlier(cluster)?, Some(&cluster.current))
+        });
+    };
+    let file = earlier(&Cluster::open_with(access)?)?;
+    block_on(async {
+        if let Some(other) = operation::active(&api)
+            .await?
+            .filter(|other| other.spec.reconfigure.is_some())
+        {
+            operation::cancel(&api, &other).await?;
+        }
+        config_resource::apply(&api, file, workloads).await
+    })?
 }
 
 /// Brings the cluster to the configuration that `wanted` returns. An unfinished change is resumed if it is the same, and
@@ -196,7 +242,7 @@ fn print_file(text: &str) {
     output::line(text.strip_suffix('\n').unwrap_or(text));
 }
 
-fn print_changes(changes: &[String]) {
+pub(crate) fn print_changes(changes: &[String]) {
     changes.iter().for_each(output::line);
     if changes.is_empty() {
         output::line("no changes");
@@ -208,6 +254,8 @@ struct Cluster {
     stored: StoredConfig,
     /// False if `stored` had to be made from this node's files.
     is_stored: bool,
+    /// Whether this host is one of its control plane nodes.
+    is_own_node: bool,
     /// The stored configuration with its sealed keys, unless they are lost.
     current: ClusterConfig,
     lost: BTreeMap<&'static str, LostPart>,
@@ -249,10 +297,19 @@ pub(crate) fn local_revision() -> Result<Revision> {
 
 impl Cluster {
     fn open() -> Result<Self> {
-        let api = node_list()?.api()?;
+        Self::read(node_list()?.api()?, true)
+    }
+
+    fn open_with(access: &KubeconfigFlags) -> Result<Self> {
+        access
+            .workstation_client()?
+            .map_or_else(Self::open, |api| Self::read(api, false))
+    }
+
+    fn read(api: ApiClient, is_own_node: bool) -> Result<Self> {
         block_on(async {
             let stored = match StoredConfig::read(&api).await {
-                Err(error) if error.is::<NotApproved>() => {
+                Err(error) if error.is::<NotApproved>() && is_own_node => {
                     output::error(format_args!(
                         "warning: using this node's copy of the configuration: {error}"
                     ));
@@ -263,6 +320,9 @@ impl Cluster {
             let is_stored = stored.is_some();
             let stored = match stored {
                 Some(stored) => stored,
+                None if !is_own_node => bail!(
+                    "the cluster has no configuration that this user can read; run this command on a control plane node"
+                ),
                 None => StoredConfig::new(local_revision()?, config_store::approved_digests(&api).await?),
             };
             let mut lost = BTreeMap::new();
@@ -278,6 +338,7 @@ impl Cluster {
                 api,
                 stored,
                 is_stored,
+                is_own_node,
                 current,
                 lost,
                 live,
@@ -292,18 +353,7 @@ impl Cluster {
     /// What applying `new` would change.
     fn compare(&self, new: &ClusterConfig) -> Result<Vec<String>> {
         let old = &self.current;
-        let managed = config_objects::managed_part(self.live.clone(), [old, new]);
-        ensure!(
-            new.components.service_proxy || managed.api.virtual_address == self.live.api.virtual_address,
-            "the API's virtual IP needs components.serviceProxy; remove it from the ConfigMap kube-system/load-balancing first"
-        );
-        if let Some(address) = new.api.virtual_address {
-            let nodes = block_on(nodes::list(&self.api))??;
-            ensure!(
-                nodes.iter().all(|node| node.address != address),
-                "api.virtualAddress: {address} is the address of a node; choose an unused one"
-            );
-        }
+        let managed = block_on(config_staging::check_addresses(&self.api, old, &self.live, new))??;
         let mut changes = diff::lines(&managed, new);
         let mut losses = diff::losses(&managed, new);
         losses.extend(manifests::losses(&old.manifests, &new.manifests));
@@ -340,7 +390,7 @@ impl Cluster {
         let stored = &self.current;
         let reports = block_on(NodeReport::list(&self.api))??.into_iter();
         let mut overrides = BTreeMap::from_iter(reports.map(|(name, report)| (format!("on {name}"), report.overrides)));
-        if let Some(node) = keelson_host::node::this_node() {
+        if let Some(node) = keelson_host::node::this_node().filter(|_| self.is_own_node) {
             let mut lines = files::overrides(&node, &local_revision()?.config)?;
             lines.extend(backup::own_settings().map(|flags| format!("backup: set by `keelson backup enable{flags}`")));
             lines.extend(manifests::has_own_files().then(|| format!("manifests: added by {}", manifests::FOLDER)));
@@ -432,7 +482,7 @@ impl Cluster {
         let undoes = self.stored.next.is_some() && !self.is_next(new)?;
         block_on(async {
             if !undoes {
-                config_rollout::check_nodes(api, &self.stored.current.config, new).await?;
+                config_staging::check_nodes(api, &self.stored.current.config, new).await?;
                 if self.current.backup.is_some() {
                     // If the Secret has lost the master key, the agent's node may not have a copy.
                     volume_backups::publish(api, &self.current, volume_backups::KEY_FILE.as_ref()).await?;
@@ -451,11 +501,6 @@ impl Cluster {
         let ends_backups = new.backup.is_none() && self.stored.current.sealed.backup.is_set();
         let has_new_manifests = new.manifests != self.current.manifests;
         let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
-        block_on(volume_backups::publish(
-            &self.api,
-            new,
-            volume_backups::KEY_FILE.as_ref(),
-        ))??;
         if has_new_address {
             // The agents do the same, but this node's admin kubeconfig should work when the command returns.
             sync_node_list(&mut node_list()?)??;

@@ -4,6 +4,7 @@
 pub mod backup;
 pub mod check;
 pub mod config;
+mod config_resource;
 mod config_rollout;
 pub mod console;
 pub mod fencing;

@@ -8,8 +8,9 @@ use anyhow::{Context, Result, ensure};
 use keelson_api::node_operation::{NodeOperationSpec, OperationType, RotateCa, Stage};
 use keelson_core::fleet::remote::Remote;
 use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::cluster::lease::{HELD_VARIABLE, RolloutLease};
-use keelson_host::cluster::{legacy, nodes};
+use keelson_host::cluster::{ca_rotation, legacy, nodes};
 use keelson_host::node::node_list::NodeList;
 use keelson_host::node::{CLUSTER_DIR, agent};
 use keelson_host::system::retry::retry_for;
@@ -36,17 +37,19 @@ pub struct RotateArguments {
     /// Revoke the tokens signed by the previous service account key, and change nothing else.
     #[arg(long, conflicts_with = "keep_old")]
     end_tokens: bool,
+    #[command(flatten)]
+    access: KubeconfigFlags,
 }
 
 /// `keelson pki rotate-ca`.
 pub fn rotate(arguments: &RotateArguments) -> Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    let workstation = arguments.access.workstation_client()?;
+    let is_own_node = workstation.is_none();
+    let api = workstation.map_or_else(own_client, Ok)?;
     ensure!(
-        !NodeList::load(Path::new(CLUSTER_DIR))?.is_empty(),
-        "this host has no node list; run this on a control plane node that created the cluster or joined with a token"
+        is_own_node || arguments.keep_old || arguments.end_tokens || block_on(ca_rotation::is_in_progress(&api))??,
+        "this kubeconfig would stop working during the rotation; first add --keep-old, then run this command with a new kubeconfig"
     );
-    keelson_host::node::install::recover_credentials()?;
-    let api = keelson_host::node::administrator_client()?;
     let spec = NodeOperationSpec {
         r#type: if arguments.end_tokens {
             OperationType::RevokeTokens
@@ -62,7 +65,9 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
         Some(other) => return Err(operation::busy(&other)),
         None => {
             let _lease = RolloutLease::acquire(&api, COMMAND)?;
-            agent::enable()?;
+            if is_own_node {
+                agent::enable()?;
+            }
             block_on(operation::create(&api, COMMAND, spec))??
         }
     };
@@ -86,6 +91,16 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn own_client() -> Result<ApiClient> {
+    ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
+    ensure!(
+        !NodeList::load(Path::new(CLUSTER_DIR))?.is_empty(),
+        "this host has no node list; run this on a control plane node that created the cluster or joined with a token"
+    );
+    keelson_host::node::install::recover_credentials()?;
+    keelson_host::node::administrator_client()
 }
 
 /// Stands in for the agent of an older node. Without SSH, it ends the operation, because the node's own renewal needs the

@@ -244,6 +244,7 @@ async fn report_cluster(node_list: &mut NodeList, machine: &NodeDescription) -> 
             }
             report_dra_authorization(node_list).await;
             problems
+                + super::config_resource::report_status(node_list).await
                 + report_unfinished_work(node_list).await.unwrap_or_else(|error| {
                     output::line(format_args!("\nunfinished changes: unknown: {error:#}"));
                     1

@@ -16,8 +16,20 @@ fn api_reference_is_current() {
         schema["properties"]["status"]["properties"]["conditions"]["items"].take();
         let text = |value: &serde_json::Value| escape(value.as_str().expect("a string"));
         let (kind, scope) = (text(&spec["names"]["kind"]), text(&spec["scope"]));
+        let mut others = "";
+        if kind == "ClusterConfiguration" {
+            let keys = schema["properties"]["spec"]["properties"]
+                .as_object_mut()
+                .expect("properties");
+            keys.retain(|name, _| {
+                keelson_api::configuration::schema::SCHEMA["properties"]
+                    .get(name)
+                    .is_none()
+            });
+            others = " The other keys of `spec` have [their own page](cluster-configuration.md).";
+        }
         page += &format!(
-            "\n## {kind}\n\n{}\n\nScope: {scope}.\n\n{TABLE_HEADER}",
+            "\n## {kind}\n\n{}\n\nScope: {scope}.{others}\n\n{TABLE_HEADER}",
             text(&description)
         );
         add_rows("", &schema, &mut page);

@@ -1,5 +1,8 @@
 //! The keys of the configuration that only control plane nodes may read.
 //!
+//! Every worker reads the rest, and a backup has the CA key. Their services read these from the cluster on each run, so no
+//! node has a copy that could be out of date.
+//!
 //! Each is compressed, encrypted with their shared key, and split across Secrets. The approved revision has only the
 //! digests of the parts.
 
@@ -72,6 +75,9 @@ impl SealedValue {
         if !self.is_set() {
             return Ok(T::default());
         }
+        let key = sealing_key(PKI_DIR.as_ref()).context(
+            "only control plane nodes can decrypt backup, fencing and manifests; run this on one, or see `kubectl get clusterconfiguration -o yaml`",
+        )?;
         let mut encrypted = Vec::new();
         for expected in &self.0 {
             let name = secret_name(expected);
@@ -80,7 +86,7 @@ impl SealedValue {
             ensure!(digest(&part) == *expected, LostPart(name));
             encrypted.extend(part);
         }
-        let compressed = sealed::open_bytes(&encrypted, &sealing_key(PKI_DIR.as_ref())?)
+        let compressed = sealed::open_bytes(&encrypted, &key)
             .with_context(|| format!("{PKI_DIR}/encryption.key cannot decrypt the cluster configuration; copy it from another control plane node or a backup"))?;
         serde_json::from_reader(BufReader::new(GzDecoder::new(&*compressed)))
             .context("the cluster configuration is from a newer release; upgrade this node")

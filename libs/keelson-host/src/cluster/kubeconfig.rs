@@ -18,6 +18,8 @@ use crate::pki::kubeconfig::SERVERS_EXTENSION;
 
 /// The administrator's kubeconfig on a control plane node.
 pub const ADMIN_KUBECONFIG: &str = "/var/lib/keelson/cluster/pki/admin.kubeconfig";
+const KUBELET_FLAGS_FILE: &str = "/etc/kubernetes/kubelet.env";
+const CA_FILE: &str = "/etc/kubernetes/pki/ca.key";
 
 #[derive(clap::Args)]
 pub struct KubeconfigFlags {
@@ -33,6 +35,16 @@ impl KubeconfigFlags {
     pub fn client(&self) -> Result<ApiClient> {
         let paths = self.kubeconfig.clone().map_or_else(default_paths, |path| vec![path]);
         load(&paths, self.context.as_deref())
+    }
+
+    /// For a command that uses its node's own credentials: `None` on a node, unless a flag is given.
+    pub fn workstation_client(&self) -> Result<Option<ApiClient>> {
+        let is_node = [KUBELET_FLAGS_FILE, CA_FILE]
+            .iter()
+            .any(|path| Path::new(path).exists());
+        let has_default = default_paths().iter().any(|path| path != Path::new(ADMIN_KUBECONFIG));
+        let is_wanted = self.kubeconfig.is_some() || self.context.is_some() || (has_default && !is_node);
+        is_wanted.then(|| self.client()).transpose()
     }
 }
 

@@ -23,6 +23,8 @@ const MAX_FILE_SIZE: usize = 3 * MAX_TOTAL_BYTES;
 pub struct ConfigFile {
     document: Value,
     origins: Origins,
+    /// It is no file of this host, so it cannot name others.
+    is_self_contained: bool,
 }
 
 /// The file and line of each key. Flags have the line 0.
@@ -34,6 +36,7 @@ impl Default for ConfigFile {
         Self {
             document: json!({"apiVersion": API_VERSION, "kind": KIND}),
             origins: Origins::default(),
+            is_self_contained: false,
         }
     }
 }
@@ -49,7 +52,21 @@ impl ConfigFile {
         Ok(Self {
             document: origins.parse("", path, text)?,
             origins,
+            is_self_contained: false,
         })
+    }
+
+    pub(super) fn self_contained(document: Value) -> Self {
+        Self {
+            document,
+            origins: Origins::default(),
+            is_self_contained: true,
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn into_document(self) -> Value {
+        self.document
     }
 
     /// Overrides a dotted key with the value of a command-line flag.
@@ -69,7 +86,10 @@ impl ConfigFile {
 
     /// Checks the configuration, and the change from `running` if there is a cluster already.
     pub fn check(mut self, running: Option<&ClusterConfig>) -> Result<ClusterConfig> {
-        let problems = check::check(&mut self.document, &mut self.origins);
+        let problems = match self.is_self_contained {
+            true => check::check(&mut self.document, &mut NoIncludes),
+            false => check::check(&mut self.document, &mut self.origins),
+        };
         self.origins.report(problems)?;
         if let Some(fields) = self.document.as_object_mut() {
             fields.retain(|name, _| name != "apiVersion" && name != "kind");
@@ -184,6 +204,22 @@ impl Origins {
             [one] => bail!("{one}"),
             all => bail!("the configuration has {} errors:\n{}", all.len(), all.join("\n")),
         }
+    }
+}
+
+struct NoIncludes;
+
+impl Includes for NoIncludes {
+    fn text(&mut self, _: &str, _: &str) -> Result<String, String> {
+        Err("expected the contents, not the path of a file".into())
+    }
+
+    fn manifests(&mut self, key: &str, path: &str) -> Result<Value, String> {
+        self.yaml(key, path)
+    }
+
+    fn yaml(&mut self, key: &str, path: &str) -> Result<Value, String> {
+        self.text(key, path).map(Value::from)
     }
 }
 

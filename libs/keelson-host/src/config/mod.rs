@@ -22,6 +22,7 @@ pub mod nodes;
 pub(crate) mod overrides;
 pub(crate) mod registries;
 pub mod render;
+pub mod resource;
 pub mod rules;
 #[cfg(test)]
 mod tests;

@@ -28,7 +28,7 @@ pub use directories::{copy_keys, replace_shared_keys, shared_keys};
 pub use files::write_private;
 pub use lifetime::Lifetime;
 pub use plan::{AGENT, ApiNames, PkiCluster, PkiNode};
-pub(crate) use plan::{CertificateSpec, DOMAIN, FRONT_PROXY_CLIENT, SERVICE_CIDR, agent_spec, certificate_file};
+pub(crate) use plan::{CertificateSpec, FRONT_PROXY_CLIENT, agent_spec, certificate_file};
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

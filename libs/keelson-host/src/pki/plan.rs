@@ -6,7 +6,7 @@ use keelson_api::names::{
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The defaults of the cluster configuration.
-pub use keelson_api::configuration::{DOMAIN, SERVICE_CIDR};
+use keelson_api::configuration::{DOMAIN, SERVICE_CIDR};
 
 /// A certificate to issue.
 #[derive(Debug, Clone, PartialEq, Eq)]

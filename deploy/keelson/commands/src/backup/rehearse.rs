@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use keelson_api::cluster_configuration::{self, ClusterConfigurationSpec};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_store::{Revision, StoredConfig};
 use keelson_host::cluster::{config_objects, nodes, volume_backups};
@@ -179,6 +180,9 @@ async fn replace_config(
         ..Revision::new(copy)?
     };
     StoredConfig::new(revision.clone(), stored.digests).write(api).await?;
+    // Its spec may hold a change of the live cluster that was never imported. An agent creates it again.
+    api.delete_custom::<ClusterConfigurationSpec>("", cluster_configuration::NAME)
+        .await?;
     Ok(Some(revision))
 }
 

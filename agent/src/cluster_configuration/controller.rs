@@ -1,0 +1,297 @@
+//! Carries out the decisions of [`plan`], and writes the status.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use api::ObjectKey;
+use api::meta::ObjectMeta;
+use client::{Event, EventType, ListParams};
+use controller::Action;
+use daemon::failure_log::FailureLog;
+use jiff::{SignedDuration, Timestamp};
+use keelson_api::cluster_configuration::{ClusterConfigurationSpec, EXPORTED_ANNOTATION, READY, State};
+use keelson_api::node_operation::{NodeOperationSpec, OperationType, Reconfigure};
+use keelson_host::cluster::api::{ApiClient, is_already_exists};
+use keelson_host::cluster::config_resource::{self, ClusterConfiguration};
+use keelson_host::cluster::config_store::{Revision, StoredConfig, random_hex};
+use keelson_host::cluster::{config_objects, config_sealed};
+use keelson_host::system::output::single_line;
+use serde_json::json;
+use tokio::runtime::Handle;
+
+use super::import::{self, InvalidSpec};
+use super::plan::{self, Decision, Observed, Operation};
+use crate::context::{Context, blocking};
+
+const NAME: &str = "cluster-configuration";
+/// No event announces a changed ConfigMap, or a revision that an older command has made.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// While something is awaited, and after an error.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// It stays below the watchdog's limit.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
+/// After this long, the command that created a Secret with values has ended.
+const TRANSFER_LIFETIME: SignedDuration = SignedDuration::from_mins(10);
+const MAX_MESSAGE_CHARS: usize = 4096;
+
+pub(crate) fn start(context: &Context) {
+    let queue = context.queue(NAME);
+    let all = ListParams::default();
+    let waker = queue.clone();
+    let objects = context.client.custom::<ClusterConfigurationSpec>().informer(&all);
+    // Not for a new status, so that agents that disagree do not keep each other busy.
+    let objects = objects.best_effort().on_event(move |event| {
+        let identity = |object: &ClusterConfiguration| (object.metadata.uid.clone(), object.metadata.generation);
+        if !matches!(event, Event::Updated { old, .. } if identity(old) == identity(event.object())) {
+            waker.add(ObjectKey::default());
+        }
+    });
+    let objects = objects.start(&context.shutdown);
+    let waker = queue.clone();
+    let reconfigurations = all.fields("spec.type=Reconfigure");
+    let operations = context.client.custom::<NodeOperationSpec>().informer(&reconfigurations);
+    let operations = operations.best_effort().on_event(move |event| {
+        if event.previous().is_none() || event.object().status.has_ended() {
+            waker.add(ObjectKey::default());
+        }
+    });
+    let operations = operations.start(&context.shutdown);
+    queue.add(ObjectKey::default());
+    let synced = async move {
+        objects.synced().await;
+        operations.synced().await;
+    };
+    let remedy = "see `kubectl describe clusterconfiguration`";
+    let shared = Arc::new((
+        context.clone(),
+        FailureLog::new("reconcile the ClusterConfiguration", remedy),
+    ));
+    context.run(NAME, queue, synced, move |_| {
+        let (shared, runtime) = (shared.clone(), Handle::current());
+        // The code that the command shares is not `Send`.
+        async move { Ok(blocking(NAME, move || runtime.block_on(attempt(&shared.0, &shared.1))).await) }
+    });
+}
+
+async fn attempt(context: &Context, failures: &FailureLog) -> Action {
+    let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, reconcile(context)).await;
+    match outcome.context("the API server does not respond").flatten() {
+        Ok(delay) => {
+            failures.succeeded();
+            Action::RequeueAfter(delay)
+        }
+        Err(error) => {
+            // Another agent was faster.
+            if !is_already_exists(&error) && !error.downcast_ref().is_some_and(client::Error::is_conflict) {
+                failures.failed(&format_args!("{error:#}"));
+            }
+            Action::RequeueAfter(RETRY_INTERVAL)
+        }
+    }
+}
+
+/// Reads the stored configuration last, so that it is at least as new as what the object and the operation say.
+async fn reconcile(context: &Context) -> Result<Duration> {
+    let api = &context.rest()?;
+    let Some(object) = config_resource::get(api).await? else {
+        if let Some(stored) = StoredConfig::read(api).await? {
+            let object = export(api, None, &stored.current).await?;
+            report(context, &object, Some((&stored.current.id, None)), State::Applied, "").await?;
+        }
+        return Ok(RESYNC_INTERVAL);
+    };
+    // An object of a newer release is left to a newer agent.
+    if object.fault.is_some() {
+        return Ok(RESYNC_INTERVAL);
+    }
+    match synchronize(context, api, &object).await {
+        // Nothing else reports these to whoever waits for the object.
+        Err(error) if is_lost(&error) => {
+            report(context, &object, None, State::Waiting, &format!("{error:#}")).await?;
+            Ok(RESYNC_INTERVAL)
+        }
+        outcome => outcome,
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster has no stored configuration; run `keelson config get | keelson config apply -f -` on a control plane node"
+)]
+struct NotStored;
+
+fn is_lost(error: &anyhow::Error) -> bool {
+    error.is::<NotStored>()
+        || error.is::<keelson_host::cluster::config_store::NotApproved>()
+        || error.is::<config_sealed::LostPart>()
+}
+
+async fn synchronize(context: &Context, api: &ApiClient, object: &ClusterConfiguration) -> Result<Duration> {
+    let name = operation_name(object);
+    let mut operation: Option<Operation> = api.get_custom("", &name).await?;
+    let stored = StoredConfig::read(api).await?.ok_or(NotStored)?;
+    let revision = &stored.current;
+    let decision = plan::decide(&Observed {
+        object,
+        operation: operation.as_ref(),
+        revision: &revision.id,
+        has_next_revision: stored.next.is_some(),
+        misses_overrides: misses_overrides(api, &object.spec, revision).await?,
+    });
+    let (state, message) = match decision {
+        Decision::Report(state, message) => (state, message),
+        Decision::Postpone => {
+            let message = "another change is unfinished; see `keelson status`";
+            report(context, object, None, State::Waiting, message).await?;
+            return Ok(RETRY_INTERVAL);
+        }
+        Decision::Export => {
+            let object = export(api, Some(object), revision).await?;
+            report(context, &object, Some((&revision.id, None)), State::Applied, "").await?;
+            return Ok(RESYNC_INTERVAL);
+        }
+        Decision::Import => match import::change(api, &stored, &object.spec).await {
+            Ok(None) => (State::Applied, String::new()),
+            Ok(Some(_)) => {
+                operation = Some(create_operation(api, object).await?);
+                (State::Progressing, format!("the NodeOperation {name} rolls it out"))
+            }
+            Err(error) if error.is::<InvalidSpec>() => (State::Invalid, error.to_string()),
+            Err(error) => (State::Waiting, format!("{error:#}")),
+        },
+    };
+    report(
+        context,
+        object,
+        Some((&revision.id, operation.as_ref())),
+        state,
+        &message,
+    )
+    .await?;
+    if state == State::Waiting {
+        return Ok(RETRY_INTERVAL);
+    }
+    if state != State::Progressing {
+        let limit = Timestamp::now() - TRANSFER_LIFETIME;
+        let is_abandoned = |secret: &ObjectMeta| secret.creation_timestamp.as_ref().is_some_and(|time| time.0 < limit);
+        config_resource::delete_values(api, is_abandoned).await?;
+    }
+    Ok(RESYNC_INTERVAL)
+}
+
+/// `keelson virtual-address` and `keelson ingress` write ConfigMaps. The next import would undo that.
+async fn misses_overrides(api: &ApiClient, spec: &ClusterConfigurationSpec, revision: &Revision) -> Result<bool> {
+    let config = &revision.config;
+    let live = config_objects::managed_part(config_objects::with_config_maps(api, config).await?, [config; 2]);
+    let [spec, stored, live] = [
+        spec,
+        &config_resource::spec_of(config),
+        &config_resource::spec_of(&live),
+    ]
+    .map(|spec| json!(spec));
+    let is_missed = |key: &&str| live.pointer(key) != stored.pointer(key) && live.pointer(key) != spec.pointer(key);
+    Ok(["/api/virtualAddress", "/loadBalancer/pools", "/acme"]
+        .iter()
+        .any(is_missed))
+}
+
+async fn export(
+    api: &ApiClient,
+    object: Option<&ClusterConfiguration>,
+    revision: &Revision,
+) -> Result<ClusterConfiguration> {
+    let config = revision.sealed.load_into(api, revision.config.clone()).await?;
+    let live = config_objects::with_config_maps(api, &config).await?;
+    let spec = config_resource::spec_of(&config_objects::managed_part(live, [&config; 2]));
+    let generation = match object {
+        Some(object) if object.spec == spec => return Ok(object.clone()),
+        Some(object) => object.metadata.generation.unwrap_or_default() + 1,
+        None => 1,
+    };
+    let mark = plan::export_mark(generation, &spec, &revision.id);
+    config_resource::write(
+        api,
+        object,
+        &spec,
+        BTreeMap::from([(EXPORTED_ANNOTATION.to_owned(), mark)]),
+    )
+    .await
+}
+
+/// The same for all agents, so that only one creates it.
+fn operation_name(object: &ClusterConfiguration) -> String {
+    let ObjectMeta { uid, generation, .. } = &object.metadata;
+    let uid = uid.as_deref().unwrap_or_default();
+    format!("configuration-{uid:.8}-{}", generation.unwrap_or_default())
+}
+
+/// It has no TTL, because a failed one keeps its generation from being tried again. Those of earlier generations go.
+async fn create_operation(api: &ApiClient, object: &ClusterConfiguration) -> Result<Operation> {
+    for earlier in api.list_custom::<NodeOperationSpec>("").await? {
+        let settings = earlier.spec.reconfigure.as_ref();
+        if earlier.status.has_ended()
+            && settings.is_some_and(|settings| settings.generation.is_some())
+            && earlier.name() != operation_name(object)
+        {
+            api.delete_custom::<NodeOperationSpec>("", earlier.name()).await?;
+        }
+    }
+    let settings = Reconfigure {
+        revision: random_hex::<6>()?,
+        generation: object.metadata.generation,
+        ignore_workloads: object.spec.rollout.ignore_workloads,
+        ignore_namespaces: object.spec.rollout.ignore_namespaces.clone(),
+    };
+    let spec = NodeOperationSpec {
+        r#type: OperationType::Reconfigure,
+        reconfigure: Some(settings),
+        ..NodeOperationSpec::default()
+    };
+    let metadata = ObjectMeta {
+        name: Some(operation_name(object)),
+        ..ObjectMeta::default()
+    };
+    api.create_custom(&metadata, &spec).await
+}
+
+/// With `observed`, which is the cluster's revision and the generation's operation, the generation counts as observed.
+async fn report(
+    context: &Context,
+    object: &ClusterConfiguration,
+    observed: Option<(&str, Option<&Operation>)>,
+    state: State,
+    message: &str,
+) -> Result<()> {
+    let mut status = object.status.clone();
+    if let Some((revision, operation)) = observed {
+        status.observed_generation = object.metadata.generation;
+        revision.clone_into(&mut status.revision);
+        status.operation = operation.map(Operation::name).unwrap_or_default().to_owned();
+    }
+    let message = String::from_iter(single_line(message).chars().take(MAX_MESSAGE_CHARS));
+    let (reason, is_applied) = (format!("{state:?}"), state == State::Applied);
+    status
+        .conditions
+        .set(READY, is_applied, &reason, &message, Timestamp::now());
+    // `kubectl wait` reads this, and would otherwise take the previous generation's condition.
+    for condition in &mut status.conditions.0 {
+        condition.observed_generation = object.metadata.generation;
+    }
+    if status == object.status {
+        return Ok(());
+    }
+    let objects = context.client.custom::<ClusterConfigurationSpec>();
+    objects.update_status(object, &status).await?;
+    let (kind, message) = match state {
+        State::Applied => (
+            EventType::Normal,
+            format!("The cluster has revision {}", status.revision),
+        ),
+        State::Progressing => (EventType::Normal, message),
+        State::Waiting | State::Invalid | State::Failed => (EventType::Warning, message),
+    };
+    context.events.event_about(object.reference(), kind, &reason, message);
+    Ok(())
+}

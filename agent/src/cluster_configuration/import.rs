@@ -1,0 +1,113 @@
+//! Turns the ClusterConfiguration's spec into a configuration that the cluster can take.
+
+use anyhow::{Context, Result, ensure};
+use keelson_api::cluster_configuration::{ClusterConfigurationSpec, SecretValue};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::config_store::{StoredConfig, digest};
+use keelson_host::cluster::{backup_record, config_objects, config_resource, config_staging, volume_backups};
+use keelson_host::config::resource::{self, SecretValues};
+use keelson_host::config::{ClusterConfig, diff};
+
+use crate::manifests;
+
+/// A mistake that only another spec corrects.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct InvalidSpec(String);
+
+pub(super) struct Change {
+    config: ClusterConfig,
+    /// What it deletes or ends.
+    losses: Vec<String>,
+}
+
+/// `None` if the cluster has this configuration.
+pub(super) async fn change(
+    api: &ApiClient,
+    stored: &StoredConfig,
+    spec: &ClusterConfigurationSpec,
+) -> Result<Option<Change>> {
+    let revision = &stored.current;
+    let old = revision.sealed.load_into(api, revision.config.clone()).await?;
+    let (_, present) = resource::split(&old);
+    let mut values = SecretValues::new();
+    for entry in &spec.secret_values {
+        values.insert(entry.path.clone(), secret_value(api, entry, &present).await?);
+    }
+    let check = || {
+        let new = resource::join(&spec.settings, &values)?.check(Some(&old))?;
+        manifests::check(&new.manifests).map(|()| new)
+    };
+    let new = check().map_err(|error| InvalidSpec(format!("{error:#}")))?;
+    let live = config_objects::with_config_maps(api, &old).await?;
+    let managed = config_staging::check_addresses(api, &old, &live, &new).await?;
+    if diff::lines(&managed, &new).is_empty() {
+        return Ok(None);
+    }
+    // The settings of `keelson backup enable` are on one node, where only the command can compare them.
+    if let Some(backup) = new.backup.as_ref().filter(|_| old.backup.is_none())
+        && (backup.s3.is_none() || backup.passphrase.is_none())
+        && let Some(record) = backup_record::read(api).await?
+    {
+        anyhow::bail!(
+            "backup: {} has settings from `keelson backup enable`; run `keelson config apply` there to have them compared, or first `keelson backup disable`",
+            record.machine
+        );
+    }
+    config_staging::check_nodes(api, &revision.config, &new).await?;
+    let mut losses = diff::losses(&managed, &new);
+    losses.extend(manifests::losses(&old.manifests, &new.manifests));
+    Ok(Some(Change { config: new, losses }))
+}
+
+async fn secret_value(api: &ApiClient, entry: &SecretValue, present: &SecretValues) -> Result<String> {
+    let path = &entry.path;
+    let present = present.get(path);
+    let Some(reference) = &entry.secret_key_ref else {
+        let message = format!("secretValues: the cluster has no secret value for {path:?}; add a secretKeyRef");
+        return Ok(present.ok_or(InvalidSpec(message))?.clone());
+    };
+    // A passphrase is stored without the line break that its file ends with.
+    let candidates = present
+        .into_iter()
+        .flat_map(|value| ["", "\n", "\r\n"].map(|end| format!("{value}{end}")));
+    let is_pinned = |value: &String| digest(value.as_bytes()) == reference.sha256;
+    if let Some(value) = present.filter(|_| candidates.into_iter().any(|value| is_pinned(&value))) {
+        return Ok(value.clone());
+    }
+    let source = format!(
+        "the key {:?} of the Secret kube-system/{}",
+        reference.key, reference.name
+    );
+    let value = config_resource::read_value(api, reference).await?;
+    let value = value.with_context(|| format!("secretValues: {path:?} needs {source}, with text in UTF-8"))?;
+    ensure!(
+        is_pinned(&value),
+        "secretValues: {source} does not have the sha256 that {path:?} names; correct one of them"
+    );
+    Ok(value)
+}
+
+/// Stores that generation's spec as the next revision, and returns what it deletes or ends. `None` if the spec has changed
+/// or needs no rollout. The caller holds the rollout Lease.
+pub(crate) async fn stage(
+    api: &ApiClient,
+    stored: &mut StoredConfig,
+    generation: i64,
+    revision: &str,
+) -> Result<Option<Vec<String>>> {
+    let object = config_resource::get(api).await?;
+    let Some(object) = object.filter(|object| object.metadata.generation == Some(generation) && object.fault.is_none())
+    else {
+        return Ok(None);
+    };
+    let Some(Change { config, losses }) = change(api, stored, &object.spec).await? else {
+        return Ok(None);
+    };
+    let old_backup = stored.current.sealed.backup.load(api).await?;
+    if config.backup != old_backup {
+        volume_backups::create_directory(&config)?;
+    }
+    config_staging::stage(api, stored, &config, revision.to_owned()).await?;
+    Ok(Some(losses))
+}

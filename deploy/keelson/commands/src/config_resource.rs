@@ -1,0 +1,173 @@
+//! The commands as clients of the ClusterConfiguration: `config diff` and `config apply` with a kubeconfig, and `status`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use api::meta::ObjectMeta;
+use keelson_api::cluster_configuration::{ClusterConfigurationSpec, NAME, Rollout, State};
+use keelson_api::node_operation::OperationType;
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::config_resource::{self, ClusterConfiguration, MAX_VALUE_BYTES};
+use keelson_host::cluster::config_store::StoredConfig;
+use keelson_host::cluster::rollout::retry;
+use keelson_host::cluster::workloads::WorkloadsFlag;
+use keelson_host::cluster::{config_objects, config_staging};
+use keelson_host::config::file::ConfigFile;
+use keelson_host::config::{ClusterConfig, diff, resource};
+use keelson_host::system::output;
+
+use crate::{config, config_rollout, operation};
+
+/// How long the agents may take to respond to a change of the object.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Checks the file, and prints what it would change.
+pub(crate) async fn print_changes(api: &ApiClient, file: ConfigFile) -> Result<(ClusterConfiguration, ClusterConfig)> {
+    let stored = StoredConfig::read(api).await?;
+    let (stored, object) = stored.zip(config_resource::get(api).await?).context(
+        "the cluster has no ClusterConfiguration that this user can read; run this command on a control plane node",
+    )?;
+    let new = config::check(file, Some(&stored.current.config))?;
+    let (mut old, mut comparable) = (stored.current.config.clone(), new.clone());
+    let sealed = &stored.current.sealed;
+    // Only control plane nodes can decrypt these, so all that is known here is whether they are set.
+    let mut unknown = Vec::new();
+    if sealed.backup.is_set() {
+        old.backup = Some(new.backup.clone().unwrap_or_default());
+        unknown.extend(new.backup.is_some().then_some("backup"));
+    }
+    if sealed.fencing.is_set() {
+        old.fencing = Some(new.fencing.clone().unwrap_or_default());
+        unknown.extend(new.fencing.is_some().then_some("fencing"));
+    }
+    let mut warnings = Vec::new();
+    if sealed.manifests.is_set() {
+        match std::mem::take(&mut comparable.manifests).is_empty() {
+            true => warnings.push("the objects of the key `manifests` will be deleted".to_owned()),
+            false => unknown.push("manifests"),
+        }
+    }
+    let live = config_objects::with_config_maps(api, &old).await?;
+    let managed = config_staging::check_addresses(api, &old, &live, &comparable).await?;
+    let mut lines = diff::lines(&managed, &comparable);
+    warnings.extend(diff::losses(&managed, &comparable));
+    lines.extend(warnings.iter().map(|loss| format!("warning: {loss}")));
+    lines.extend(
+        unknown
+            .iter()
+            .map(|key| format!("? {key}: encrypted in the cluster; only a control plane node can compare it")),
+    );
+    config::print_changes(&lines);
+    Ok((object, new))
+}
+
+pub(crate) async fn apply(api: &ApiClient, file: ConfigFile, workloads: &WorkloadsFlag) -> Result<()> {
+    if let Some(other) = operation::active(api).await? {
+        ensure!(other.spec.r#type == OperationType::Reconfigure, operation::busy(&other));
+        config_rollout::follow(api, other).await?;
+    }
+    let (previous, new) = print_changes(api, file).await?;
+    let (settings, secrets) = resource::split(&new);
+    if let Some((path, _)) = secrets.iter().find(|(_, value)| value.len() > MAX_VALUE_BYTES) {
+        bail!("{path} exceeds the 1 MiB of a Secret; split it, or run this command on a control plane node");
+    }
+    let spec = ClusterConfigurationSpec {
+        settings,
+        secret_values: config_resource::store_values(api, &secrets).await?,
+        rollout: Rollout {
+            ignore_workloads: workloads.ignore_workloads,
+            ignore_namespaces: workloads.ignore_namespace.clone(),
+        },
+    };
+    // Without a verdict, as when the API is away, the agents go on, and delete the Secrets later.
+    let verdict = roll_out(api, &spec).await?;
+    // The digests of the passwords go too. A spec that has failed would stay a problem in `keelson status`.
+    let last = match (&verdict, previous.status.state()) {
+        (Ok(_), _) => Some(config_resource::spec_of(&new)),
+        (Err(_), Some((State::Applied, _))) => Some(previous.spec.clone()),
+        (Err(_), _) => None,
+    };
+    retry(AGENT_TIMEOUT, async || {
+        match (
+            config_resource::get(api).await?.filter(|object| object.spec == spec),
+            &last,
+        ) {
+            (Some(object), Some(last)) if *last != spec => {
+                config_resource::write(api, Some(&object), last, BTreeMap::new()).await?;
+            }
+            // An agent creates it again from the configuration that the cluster has.
+            (Some(_), None) => drop(api.delete_custom::<ClusterConfigurationSpec>("", NAME).await?),
+            _ => {}
+        }
+        let references = || {
+            spec.secret_values
+                .iter()
+                .filter_map(|value| value.secret_key_ref.as_ref())
+        };
+        let is_own = |secret: &ObjectMeta| references().any(|reference| secret.name.as_ref() == Some(&reference.name));
+        config_resource::delete_values(api, is_own).await
+    })
+    .await?;
+    match verdict {
+        Ok(true) => output::line("the configuration is applied"),
+        Ok(false) if !secrets.is_empty() => output::line("the cluster has this configuration already"),
+        Ok(false) => {}
+        Err(message) => bail!(message),
+    }
+    Ok(())
+}
+
+/// The agents' verdict: whether the cluster has changed, or why it does not take the spec.
+async fn roll_out(api: &ApiClient, spec: &ClusterConfigurationSpec) -> Result<Result<bool, String>> {
+    let written = retry(Duration::from_secs(5), async || {
+        let read = config_resource::get(api).await?;
+        config_resource::write(api, read.as_ref(), spec, BTreeMap::new()).await
+    });
+    let written = written.await.context("cannot change the ClusterConfiguration")?;
+    let (mut has_changed, mut since) = (false, Instant::now());
+    loop {
+        let object = retry(AGENT_TIMEOUT, async || config_resource::get(api).await).await?;
+        let object = object.filter(|object| object.metadata.generation == written.metadata.generation);
+        let status = object
+            .context("someone else has changed the ClusterConfiguration meanwhile")?
+            .status;
+        let is_observed = status.observed_generation == written.metadata.generation;
+        match status.state().filter(|_| is_observed) {
+            Some((State::Applied, _)) => return Ok(Ok(has_changed || status.revision != written.status.revision)),
+            Some((State::Progressing, _)) if !has_changed => {
+                if let Some(operation) = api.get_custom("", &status.operation).await? {
+                    config_rollout::follow(api, operation).await?;
+                }
+                (has_changed, since) = (true, Instant::now());
+            }
+            Some((State::Waiting | State::Invalid | State::Failed, message)) => return Ok(Err(message.to_owned())),
+            _ if since.elapsed() > AGENT_TIMEOUT => {
+                return Ok(Err(
+                    "no agent has responded to the change; see `keelson status` on a control plane node".into(),
+                ));
+            }
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// The section of `keelson status` about a spec that the cluster does not take. Returns the number of problems.
+pub(crate) async fn report_status(nodes: &keelson_host::node::NodeList) -> usize {
+    let read = async { config_resource::get(&nodes.api()?).await }.await;
+    let problem = match &read {
+        Ok(object) => match object.as_ref().and_then(|object| object.status.state()) {
+            Some((State::Waiting, message)) => format!("not applied yet: {message}"),
+            Some((State::Invalid | State::Failed, message)) => format!(
+                "not applied: {message}; correct it, or discard the change with `kubectl delete clusterconfiguration cluster`"
+            ),
+            _ => return 0,
+        },
+        Err(error) => format!("unknown: {error:#}"),
+    };
+    let text = format!("ClusterConfiguration: {}", output::single_line(&problem));
+    output::line(format_args!("\n{text}"));
+    keelson_host::system::report::push("warnings", text);
+    1
+}

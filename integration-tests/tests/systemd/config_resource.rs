@@ -1,0 +1,114 @@
+//! Changes of the configuration through the ClusterConfiguration, with kubectl and from a workstation.
+
+use crate::cluster_apply::{boot, two_hosts_file};
+use crate::cluster_config::{APPLY, assert_fails, examples, run, wait_for};
+use crate::machine::Machine;
+use crate::packages::MarkedBuilds;
+
+pub const PAGE: &str = "docs/install/configure-with-kubectl.md";
+const OBJECT: &str = "kubectl get clusterconfiguration cluster";
+
+fn patch(host: &Machine, spec: &str) {
+    run(
+        host,
+        &format!("kubectl patch clusterconfiguration cluster --type merge -p '{{\"spec\": {spec}}}'"),
+    );
+}
+
+/// Returns the message.
+fn wait_for_state(host: &Machine, reason: &str) -> String {
+    let is_observed = "{{if eq .metadata.generation .status.observedGeneration}}";
+    let template = "{{range .status.conditions}}{{.reason}}: {{.message}}{{end}}{{end}}";
+    let state = format!("{OBJECT} -o go-template='{is_observed}{template}'");
+    wait_for(host, &state, &format!("{reason}:"));
+    run(host, &state)
+}
+
+#[test]
+fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
+    let builds = MarkedBuilds::with_binaries(&["old"]);
+    let (workstation, hosts) = boot("object", &builds, 2);
+    let [one, two] = &hosts[..] else { unreachable!() };
+    workstation.write("cluster.yaml", two_hosts_file("worker").as_bytes());
+    run(&workstation, "keelson apply -f cluster.yaml");
+    let (manifests, commands) = examples(PAGE);
+    wait_for_state(one, "Applied");
+    assert!(run(one, &commands[0]).contains("10.0.0.2"));
+
+    eprintln!("--- the manual's change reaches the worker, though the agent is killed");
+    run(one, &commands[1]);
+    wait_for_state(one, "Progressing");
+    run(one, "systemctl kill --signal KILL keelson-config");
+    run(one, &commands[2]);
+    run(two, "grep 'maxPods: 150' /etc/kubernetes/kubelet.yaml");
+    assert!(run(one, "keelson config history").contains("generation 2 of the ClusterConfiguration"));
+
+    eprintln!("--- a mistake changes nothing, and can be discarded");
+    patch(one, r#"{"network": {"domain": "other.internal"}}"#);
+    assert!(wait_for_state(one, "Invalid").contains("network.domain: cannot change"));
+    assert_fails(
+        one,
+        "keelson status",
+        "ClusterConfiguration: not applied: network.domain",
+    );
+    run(one, "kubectl delete clusterconfiguration cluster");
+    wait_for_state(one, "Applied");
+    assert!(run(one, &commands[0]).contains("maxPods: 150"));
+
+    eprintln!("--- a harmful change is rolled back, and a command's later change replaces it");
+    patch(one, r#"{"extraArgs": {"kube-scheduler": {"no-such-flag": "1"}}}"#);
+    assert!(wait_for_state(one, "Failed").contains("rolled back"));
+    let file = two_hosts_file("worker") + "kubelet: {maxPods: 150}\n";
+    let with_password = |password: &str| {
+        format!(
+            "{file}registries: {{configs: {{registry.example.com: {{auth: {{username: nodes, password: {password}}}}}}}}}\n"
+        )
+    };
+    one.write("cluster.yaml", with_password("first-secret").as_bytes());
+    run(one, APPLY);
+    wait_for_state(one, "Applied");
+    let exported = run(one, &commands[0]);
+    assert!(exported.contains("/auth/password"), "{exported}");
+    assert!(!exported.contains("first-secret") && !exported.contains("no-such-flag"));
+
+    eprintln!("--- a Secret counts only with its digest");
+    run(one, "printf second-secret >password");
+    let digest = run(one, &commands[4]);
+    one.write("object.yaml", manifests[0].replace("DIGEST", &digest[..64]).as_bytes());
+    run(
+        one,
+        "kubectl create secret generic -n kube-system registry --from-literal password=forged",
+    );
+    run(one, "kubectl apply --validate=false -f object.yaml");
+    assert!(wait_for_state(one, "Waiting").contains("does not have the sha256"));
+    run(
+        one,
+        &format!("kubectl delete secret -n kube-system registry; {}", commands[3]),
+    );
+    wait_for_state(one, "Applied");
+    assert!(run(one, "keelson config get").contains("second-secret"));
+    run(one, "kubectl delete secret -n kube-system registry");
+    patch(one, r#"{"rollout": {"ignoreWorkloads": true}}"#);
+    wait_for_state(one, "Applied");
+
+    eprintln!("--- a workstation needs only a kubeconfig");
+    let remote = |command: &str| format!("keelson config {command} --kubeconfig admin.kubeconfig");
+    let manifest = "manifests: {a.yaml: '{apiVersion: v1, kind: ConfigMap, metadata: {name: add-on}}'}\n";
+    workstation.write("cluster.yaml", (with_password("third-secret") + manifest).as_bytes());
+    assert!(run(&workstation, &remote("diff -f cluster.yaml")).contains("password: (secret) -> (secret)"));
+    assert!(run(&workstation, &remote("get")).contains("second-secret"));
+    assert!(run(&workstation, &remote("apply -f cluster.yaml")).contains("the configuration is applied"));
+    wait_for(one, "kubectl get configmaps", "add-on");
+    assert!(run(one, "keelson config get").contains("third-secret"));
+    wait_for_state(one, "Applied");
+    assert!(!run(one, &commands[0]).contains("sha256: "));
+    assert!(!run(one, "kubectl get secrets -n kube-system").contains("keelson-config-values"));
+    assert!(run(&workstation, &remote("apply -f cluster.yaml")).contains("has this configuration already"));
+    assert_fails(&workstation, &remote("get"), "only control plane nodes can decrypt");
+    run(
+        &workstation,
+        "echo 'extraArgs: {kube-scheduler: {no-such-flag: x}}' >>cluster.yaml",
+    );
+    assert_fails(&workstation, &remote("apply -f cluster.yaml"), "rolled back");
+    wait_for_state(one, "Applied");
+}

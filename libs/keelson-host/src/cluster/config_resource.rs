@@ -1,0 +1,122 @@
+//! Reads and writes the ClusterConfiguration, and the Secrets that it refers to.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use api::CustomKind;
+use api::meta::ObjectMeta;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use client::{CustomObject, TypedObject};
+use hyper::Method;
+use keelson_api::cluster_configuration::{
+    ClusterConfigurationSpec as Spec, NAME, SecretKeyRef, SecretValue, TRANSFER_LABEL,
+};
+use serde_json::json;
+
+use super::api::{ApiClient, percent_encode};
+use super::config_store::{SECRET, SECRETS, digest, random_hex};
+use crate::config::ClusterConfig;
+use crate::config::resource::{self, SecretValues};
+
+pub type ClusterConfiguration = TypedObject<Spec>;
+
+/// What a Secret can hold.
+pub const MAX_VALUE_BYTES: usize = 1 << 20;
+
+pub async fn get(api: &ApiClient) -> Result<Option<ClusterConfiguration>> {
+    api.get_custom("", NAME).await
+}
+
+/// The spec of a cluster that has `config` already, so that its secret keys keep their values.
+pub fn spec_of(config: &ClusterConfig) -> Spec {
+    let (settings, secrets) = resource::split(config);
+    let kept = |path| SecretValue {
+        path,
+        secret_key_ref: None,
+    };
+    Spec {
+        settings,
+        secret_values: secrets.into_keys().map(kept).collect(),
+        ..Spec::default()
+    }
+}
+
+/// Replaces the spec and adds annotations. Fails with a conflict if `read` is out of date.
+pub async fn write(
+    api: &ApiClient,
+    read: Option<&ClusterConfiguration>,
+    spec: &Spec,
+    annotations: BTreeMap<String, String>,
+) -> Result<ClusterConfiguration> {
+    let Some(read) = read else {
+        let metadata = ObjectMeta {
+            name: Some(NAME.into()),
+            annotations: Some(annotations),
+            ..ObjectMeta::default()
+        };
+        return api.create_custom(&metadata, spec).await;
+    };
+    let mut all_annotations = read.metadata.annotations.clone().unwrap_or_default();
+    all_annotations.extend(annotations);
+    let patch = json!([
+        {"op": "add", "path": "/metadata/resourceVersion", "value": read.metadata.resource_version},
+        {"op": "add", "path": "/metadata/annotations", "value": all_annotations},
+        {"op": "add", "path": "/spec", "value": spec},
+    ]);
+    let path = format!("/apis/{}/{}/{NAME}", Spec::api_version(), Spec::RESOURCE);
+    let headers = [("content-type", "application/json-patch+json")];
+    let written = api.send(Method::PATCH, &path, &headers, Some(&patch)).await?;
+    Ok(CustomObject::read(&written)?)
+}
+
+/// `None` if the Secret or its key is missing, or the value is no text.
+pub async fn read_value(api: &ApiClient, reference: &SecretKeyRef) -> Result<Option<String>> {
+    let path = format!("{SECRETS}/{}", percent_encode(&reference.name));
+    let secret = api.get_optional(&path).await?;
+    let bytes = secret["data"][&reference.key]
+        .as_str()
+        .map(|text| BASE64_STANDARD.decode(text));
+    Ok(bytes.transpose()?.and_then(|bytes| String::from_utf8(bytes).ok()))
+}
+
+/// Stores values of at most [`MAX_VALUE_BYTES`] in as few Secrets as hold them.
+pub async fn store_values(api: &ApiClient, values: &SecretValues) -> Result<Vec<SecretValue>> {
+    let prefix = format!("{SECRET}-values-{}", random_hex::<4>()?);
+    let mut secrets: Vec<BTreeMap<String, String>> = Vec::new();
+    let mut used = 0;
+    let mut stored = Vec::new();
+    for (index, (path, value)) in values.iter().enumerate() {
+        if secrets.is_empty() || used + value.len() > MAX_VALUE_BYTES {
+            secrets.push(BTreeMap::new());
+            used = 0;
+        }
+        used += value.len();
+        let last = secrets.len() - 1;
+        secrets[last].insert(index.to_string(), BASE64_STANDARD.encode(value));
+        let reference = SecretKeyRef {
+            name: format!("{prefix}-{last}"),
+            key: index.to_string(),
+            sha256: digest(value.as_bytes()),
+        };
+        stored.push(SecretValue {
+            path: path.clone(),
+            secret_key_ref: Some(reference),
+        });
+    }
+    for (index, data) in secrets.iter().enumerate() {
+        let secret = json!({"metadata": {"labels": {TRANSFER_LABEL: "true"}}, "data": data});
+        api.upsert(SECRETS, &format!("{prefix}-{index}"), secret).await?;
+    }
+    Ok(stored)
+}
+
+/// Deletes the Secrets of [`store_values`] that `is_due` selects.
+pub async fn delete_values(api: &ApiClient, is_due: impl Fn(&ObjectMeta) -> bool) -> Result<()> {
+    for mut secret in api.list(SECRETS, TRANSFER_LABEL).await? {
+        let metadata: ObjectMeta = serde_json::from_value(secret["metadata"].take())?;
+        if let Some(name) = metadata.name.as_ref().filter(|_| is_due(&metadata)) {
+            api.delete(&format!("{SECRETS}/{name}")).await?;
+        }
+    }
+    Ok(())
+}
