@@ -11,14 +11,16 @@ use client::{Event, EventType, ListParams};
 use controller::Action;
 use daemon::failure_log::FailureLog;
 use jiff::{SignedDuration, Timestamp};
-use keelson_api::cluster_configuration::{ClusterConfigurationSpec, EXPORTED_ANNOTATION, READY, State};
-use keelson_api::node_operation::{NodeOperationSpec, OperationType, Reconfigure};
+use keelson_api::cluster_configuration::{
+    ClusterConfigurationSpec, EXPORTED_ANNOTATION, READY, REQUEST_ANNOTATION, Request, State,
+};
+use keelson_api::node_operation::{NodeOperationSpec, OPERATOR_ANNOTATION, OperationType, Reconfigure};
 use keelson_host::cluster::api::{ApiClient, is_already_exists};
 use keelson_host::cluster::config_resource::{self, ClusterConfiguration};
 use keelson_host::cluster::config_store::{Revision, StoredConfig, random_hex};
 use keelson_host::cluster::{config_objects, config_sealed};
+use keelson_host::config::ClusterConfig;
 use keelson_host::system::output::single_line;
-use serde_json::json;
 use tokio::runtime::Handle;
 
 use super::import::{self, InvalidSpec};
@@ -130,15 +132,26 @@ fn is_lost(error: &anyhow::Error) -> bool {
 
 async fn synchronize(context: &Context, api: &ApiClient, object: &ClusterConfiguration) -> Result<Duration> {
     let name = operation_name(object);
-    let mut operation: Option<Operation> = api.get_custom("", &name).await?;
+    let mut operations = api.list_custom::<NodeOperationSpec>("").await?;
+    operations.retain(|each| {
+        each.spec
+            .reconfigure
+            .as_ref()
+            .is_some_and(|settings| settings.generation.is_some())
+    });
+    let mut operation = operations.iter().find(|each| each.name() == name).cloned();
     let stored = StoredConfig::read(api).await?.ok_or(NotStored)?;
     let revision = &stored.current;
+    let is_idle = operation.as_ref().is_none_or(|operation| operation.status.has_ended());
+    let has_lost_values = is_idle && delete_abandoned_values(api, &object.spec).await?;
+    let mut made = operations.iter().filter_map(|each| each.spec.reconfigure.as_ref());
     let decision = plan::decide(&Observed {
         object,
         operation: operation.as_ref(),
         revision: &revision.id,
+        is_imported: made.any(|settings| settings.revision == revision.id),
         has_next_revision: stored.next.is_some(),
-        misses_overrides: misses_overrides(api, &object.spec, revision).await?,
+        misses_overrides: has_lost_values || misses_overrides(api, &object.spec, revision).await?,
     });
     let (state, message) = match decision {
         Decision::Report(state, message) => (state, message),
@@ -155,7 +168,7 @@ async fn synchronize(context: &Context, api: &ApiClient, object: &ClusterConfigu
         Decision::Import => match import::change(api, &stored, &object.spec).await {
             Ok(None) => (State::Applied, String::new()),
             Ok(Some(_)) => {
-                operation = Some(create_operation(api, object).await?);
+                operation = Some(create_operation(api, object, &operations).await?);
                 (State::Progressing, format!("the NodeOperation {name} rolls it out"))
             }
             Err(error) if error.is::<InvalidSpec>() => (State::Invalid, error.to_string()),
@@ -170,31 +183,37 @@ async fn synchronize(context: &Context, api: &ApiClient, object: &ClusterConfigu
         &message,
     )
     .await?;
-    if state == State::Waiting {
-        return Ok(RETRY_INTERVAL);
-    }
-    if state != State::Progressing {
-        let limit = Timestamp::now() - TRANSFER_LIFETIME;
-        let is_abandoned = |secret: &ObjectMeta| secret.creation_timestamp.as_ref().is_some_and(|time| time.0 < limit);
-        config_resource::delete_values(api, is_abandoned).await?;
-    }
-    Ok(RESYNC_INTERVAL)
+    Ok(if state == State::Waiting {
+        RETRY_INTERVAL
+    } else {
+        RESYNC_INTERVAL
+    })
 }
 
-/// `keelson virtual-address` and `keelson ingress` write ConfigMaps. The next import would undo that.
+/// Deletes the Secrets of an interrupted `keelson config apply`. Returns whether the spec has the digests of their values.
+async fn delete_abandoned_values(api: &ApiClient, spec: &ClusterConfigurationSpec) -> Result<bool> {
+    let limit = Timestamp::now() - TRANSFER_LIFETIME;
+    let is_abandoned = |secret: &ObjectMeta| secret.creation_timestamp.as_ref().is_some_and(|time| time.0 < limit);
+    let deleted = config_resource::delete_values(api, is_abandoned).await?;
+    let mut references = spec
+        .secret_values
+        .iter()
+        .filter_map(|value| value.secret_key_ref.as_ref());
+    Ok(references.any(|reference| deleted.contains(&reference.name)))
+}
+
+/// `keelson virtual-address` and operators write these ConfigMaps. The next import would undo that.
 async fn misses_overrides(api: &ApiClient, spec: &ClusterConfigurationSpec, revision: &Revision) -> Result<bool> {
     let config = &revision.config;
     let live = config_objects::managed_part(config_objects::with_config_maps(api, config).await?, [config; 2]);
-    let [spec, stored, live] = [
-        spec,
-        &config_resource::spec_of(config),
-        &config_resource::spec_of(&live),
-    ]
-    .map(|spec| json!(spec));
-    let is_missed = |key: &&str| live.pointer(key) != stored.pointer(key) && live.pointer(key) != spec.pointer(key);
-    Ok(["/api/virtualAddress", "/loadBalancer/pools", "/acme"]
-        .iter()
-        .any(is_missed))
+    let mut settings = spec.settings.clone();
+    settings.retain(|key, _| ["acme", "api", "loadBalancer"].contains(&key.as_str()));
+    // A spec that does not parse is reported by the import.
+    let Ok(wanted) = serde_json::from_value::<ClusterConfig>(settings.into()) else {
+        return Ok(false);
+    };
+    let keys = |config: ClusterConfig| (config.api.virtual_address, config.load_balancer, config.acme);
+    Ok(keys(wanted) != keys(live))
 }
 
 async fn export(
@@ -204,7 +223,7 @@ async fn export(
 ) -> Result<ClusterConfiguration> {
     let config = revision.sealed.load_into(api, revision.config.clone()).await?;
     let live = config_objects::with_config_maps(api, &config).await?;
-    let spec = config_resource::spec_of(&config_objects::managed_part(live, [&config; 2]));
+    let spec = config_resource::spec_of(&config_objects::managed_part(live, [&config; 2]), object);
     let generation = match object {
         Some(object) if object.spec == spec => return Ok(object.clone()),
         Some(object) => object.metadata.generation.unwrap_or_default() + 1,
@@ -228,21 +247,26 @@ fn operation_name(object: &ClusterConfiguration) -> String {
 }
 
 /// It has no TTL, because a failed one keeps its generation from being tried again. Those of earlier generations go.
-async fn create_operation(api: &ApiClient, object: &ClusterConfiguration) -> Result<Operation> {
-    for earlier in api.list_custom::<NodeOperationSpec>("").await? {
-        let settings = earlier.spec.reconfigure.as_ref();
-        if earlier.status.has_ended()
-            && settings.is_some_and(|settings| settings.generation.is_some())
-            && earlier.name() != operation_name(object)
-        {
-            api.delete_custom::<NodeOperationSpec>("", earlier.name()).await?;
-        }
+async fn create_operation(api: &ApiClient, object: &ClusterConfiguration, earlier: &[Operation]) -> Result<Operation> {
+    for ended in earlier.iter().filter(|each| each.status.has_ended()) {
+        api.delete_custom::<NodeOperationSpec>("", ended.name()).await?;
+    }
+    let request = object
+        .annotation(REQUEST_ANNOTATION)
+        .and_then(|text| serde_json::from_str::<Request>(text).ok());
+    let request = request.filter(|request| Some(request.generation) == object.metadata.generation);
+    let mut rollout = object.spec.rollout.clone();
+    let mut annotations = BTreeMap::new();
+    if let Some(request) = request {
+        rollout.ignore_workloads |= request.rollout.ignore_workloads;
+        rollout.ignore_namespaces.extend(request.rollout.ignore_namespaces);
+        annotations.insert(OPERATOR_ANNOTATION.to_owned(), request.operator);
     }
     let settings = Reconfigure {
         revision: random_hex::<6>()?,
         generation: object.metadata.generation,
-        ignore_workloads: object.spec.rollout.ignore_workloads,
-        ignore_namespaces: object.spec.rollout.ignore_namespaces.clone(),
+        ignore_workloads: rollout.ignore_workloads,
+        ignore_namespaces: rollout.ignore_namespaces,
     };
     let spec = NodeOperationSpec {
         r#type: OperationType::Reconfigure,
@@ -251,6 +275,7 @@ async fn create_operation(api: &ApiClient, object: &ClusterConfiguration) -> Res
     };
     let metadata = ObjectMeta {
         name: Some(operation_name(object)),
+        annotations: Some(annotations),
         ..ObjectMeta::default()
     };
     api.create_custom(&metadata, &spec).await

@@ -7,6 +7,8 @@ use keelson_host::cluster::config_store::{StoredConfig, digest};
 use keelson_host::cluster::{backup_record, config_objects, config_resource, config_staging, volume_backups};
 use keelson_host::config::resource::{self, SecretValues};
 use keelson_host::config::{ClusterConfig, diff};
+use keelson_host::node::rehearsal;
+use serde_json::Value;
 
 use crate::manifests;
 
@@ -31,17 +33,33 @@ pub(super) async fn change(
     let old = revision.sealed.load_into(api, revision.config.clone()).await?;
     let (_, present) = resource::split(&old);
     let mut values = SecretValues::new();
+    let inline = Value::Object(spec.settings.clone());
     for entry in &spec.secret_values {
-        values.insert(entry.path.clone(), secret_value(api, entry, &present).await?);
+        let path = &entry.path;
+        // A Git tool restores an inline value beside the entry that an export has put in its place.
+        if entry.secret_key_ref.is_none() && inline.pointer(path).is_some() {
+            continue;
+        }
+        let value = secret_value(api, entry, &present).await?;
+        // The next export would write it into the spec.
+        let message = format!("secretValues: {path:?} is not a secret key; set it in the spec");
+        ensure!(resource::is_secret(path, &value), InvalidSpec(message));
+        values.insert(path.clone(), value);
     }
     let check = || {
         let new = resource::join(&spec.settings, &values)?.check(Some(&old))?;
+        if let Some(backup) = &new.backup {
+            rehearsal::check_backup_folder(backup.folder.as_ref())?;
+        }
         manifests::check(&new.manifests).map(|()| new)
     };
     let new = check().map_err(|error| InvalidSpec(format!("{error:#}")))?;
     let live = config_objects::with_config_maps(api, &old).await?;
     let managed = config_staging::check_addresses(api, &old, &live, &new).await?;
-    if diff::lines(&managed, &new).is_empty() {
+    if [&managed, &old]
+        .iter()
+        .all(|config| diff::lines(config, &new).is_empty())
+    {
         return Ok(None);
     }
     // The settings of `keelson backup enable` are on one node, where only the command can compare them.

@@ -6,6 +6,9 @@ use keelson_host::cluster::config_resource::ClusterConfiguration;
 use keelson_host::cluster::config_store::digest;
 use serde_json::json;
 
+const DELETED: &str = "its NodeOperation was deleted before it ended";
+const CONFLICT: &str = "a command has changed the configuration, and this spec may predate that and undo it";
+
 pub(super) type Operation = client::TypedObject<NodeOperationSpec>;
 
 #[derive(Debug, PartialEq)]
@@ -23,8 +26,10 @@ pub(super) struct Observed<'a> {
     pub operation: Option<&'a Operation>,
     /// The stored configuration's current revision.
     pub revision: &'a str,
+    /// An operation for some generation of the object has made that revision.
+    pub is_imported: bool,
     pub has_next_revision: bool,
-    /// The ConfigMaps override keys of the revision, and the spec lacks that.
+    /// The ConfigMaps that can override keys of the revision differ from the spec.
     pub misses_overrides: bool,
 }
 
@@ -70,8 +75,29 @@ pub(super) fn decide(observed: &Observed<'_>) -> Decision {
         _ if known.is_some_and(|known| known != revision) => Decision::Export,
         Some(operation) if operation.status.phase == Some(Phase::Succeeded) => Decision::Export,
         Some(operation) => Decision::Report(State::Failed, operation.status.message.clone()),
-        None if observed.has_next_revision => Decision::Postpone,
-        None => Decision::Import,
+        None => without_operation(observed, is_observed),
+    }
+}
+
+fn without_operation(observed: &Observed<'_>, is_observed: bool) -> Decision {
+    let Observed { object, revision, .. } = *observed;
+    let status = &object.status;
+    let last_export = object
+        .annotation(EXPORTED_ANNOTATION)
+        .and_then(|mark| mark.rsplit('/').next());
+    let is_based_on_revision = status.revision.is_empty()
+        || status.revision == revision
+        || last_export == Some(revision)
+        || observed.is_imported;
+    match status.state().filter(|_| is_observed) {
+        Some((State::Progressing, _)) => Decision::Report(State::Failed, DELETED.into()),
+        // Only the deletion of a failed operation asks for another attempt.
+        Some((State::Failed, message)) if status.operation.is_empty() => {
+            Decision::Report(State::Failed, message.into())
+        }
+        _ if observed.has_next_revision => Decision::Postpone,
+        _ if !is_based_on_revision => Decision::Report(State::Failed, CONFLICT.into()),
+        _ => Decision::Import,
     }
 }
 
@@ -106,6 +132,7 @@ mod tests {
             object,
             operation: operation.as_ref(),
             revision,
+            is_imported: revision == "imported",
             has_next_revision: has_next,
             misses_overrides: false,
         };
@@ -124,7 +151,9 @@ mod tests {
             ((2, "old", "Applied"), Some("Failed"), "old", false, "Applied"),
             ((1, "old", "Applied"), None, "old", false, "Import"),
             ((1, "old", "Applied"), None, "old", true, "Postpone"),
-            ((1, "old", "Waiting"), None, "command", false, "Import"),
+            ((1, "old", "Waiting"), None, "command", false, "Failed"),
+            ((1, "old", "Waiting"), None, "imported", false, "Import"),
+            ((2, "old", "Progressing"), None, "old", true, "Failed"),
             ((1, "old", "Applied"), Some("Pending"), "old", false, "Progressing"),
             ((1, "old", "Applied"), Some("Succeeded"), "own", false, "Applied"),
             ((1, "old", "Applied"), Some("Succeeded"), "command", false, "Export"),
@@ -132,7 +161,8 @@ mod tests {
             ((2, "old", "Progressing"), Some("Succeeded"), "own", false, "Applied"),
             ((2, "old", "Progressing"), Some("Failed"), "old", false, "Failed"),
             ((2, "old", "Progressing"), Some("Canceled"), "old", false, "Failed"),
-            ((2, "old", "Failed"), None, "old", false, "Import"),
+            ((2, "old", "Failed"), None, "old", false, "Failed"),
+            ((2, "old", "Failed"), None, "command", false, "Export"),
             ((2, "old", "Failed"), Some("Failed"), "command", false, "Export"),
             ((2, "old", "Invalid"), None, "old", false, "Import"),
             ((2, "old", "Invalid"), None, "command", false, "Export"),
@@ -140,6 +170,13 @@ mod tests {
             let found = decision(&object(2, Some(observed), ""), phase, revision, has_next);
             assert_eq!(found, expected, "{observed:?} {phase:?} {revision} {has_next}");
         }
+    }
+
+    #[test]
+    fn deleting_a_failed_operation_tries_again() {
+        let mut failed = object(2, Some((2, "old", "Failed")), "");
+        failed.status.operation = "deleted".into();
+        assert_eq!(decision(&failed, None, "old", false), "Import");
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Many operators may write CustomResourceDefinitions. With a default or a conversion webhook in one of `keelson.dev`, they
-//! could change what its controller reads, and so become root on every node. That takes the permission to write its objects.
+//! Many operators may write CustomResourceDefinitions or APIServices. With a default, a conversion webhook or another
+//! server for `keelson.dev`, they could change what its controllers read, and so become root on every node. That takes
+//! the permission to write the objects.
 
 use api::Error;
 use async_trait::async_trait;
@@ -13,6 +14,12 @@ pub(super) struct OwnDefinitions;
 
 fn own_resource<'a>(request: &AdmissionRequest<'a>) -> Option<&'a str> {
     let (resource, group) = request.attributes.name.split_once('.')?;
+    // An APIService serves all kinds of a version.
+    let resource = if request.resource.resource == "apiservices" {
+        "*"
+    } else {
+        resource
+    };
     (group == keelson_api::GROUP).then_some(resource)
 }
 
@@ -20,6 +27,7 @@ fn own_resource<'a>(request: &AdmissionRequest<'a>) -> Option<&'a str> {
 impl AdmissionPlugin for OwnDefinitions {
     fn applies(&self, request: &AdmissionRequest<'_>) -> bool {
         is_resource(request, "apiextensions.k8s.io", "customresourcedefinitions")
+            || is_resource(request, "apiregistration.k8s.io", "apiservices")
     }
 
     async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, _: &Value) -> Result<(), Error> {
@@ -30,10 +38,9 @@ impl AdmissionPlugin for OwnDefinitions {
         if cx.authorizers.authorize(request.user, &wanted).await.is_allowed() {
             return Ok(());
         }
-        let name = &request.attributes.name;
         Err(forbidden(
             request,
-            format!("this requires the permission to update all {name}"),
+            format!("this requires the permission to update {resource} in keelson.dev"),
         ))
     }
 }

@@ -128,7 +128,8 @@ async fn definitions_take_the_permission_to_write_their_objects() {
     let other = definition("gateways.gateway.networking.k8s.io");
     eventually(&admin, &own).await;
     eventually(&admin, &other).await;
-    let rules = json!([{"apiGroups": ["apiextensions.k8s.io"], "resources": ["*"], "verbs": ["*"]}]);
+    let rules =
+        json!([{"apiGroups": ["apiextensions.k8s.io", "apiregistration.k8s.io"], "resources": ["*"], "verbs": ["*"]}]);
     let metadata = json!({"name": "operator"});
     let role = json!({"metadata": metadata, "rules": rules});
     admin.create(&format!("{RBAC}/clusterroles"), role).await;
@@ -151,6 +152,14 @@ async fn definitions_take_the_permission_to_write_their_objects() {
     }
     let (code, body) = operator
         .call(::http::Method::DELETE, &own, "application/json", json!({}))
+        .await;
+    assert_eq!(code, StatusCode::FORBIDDEN, "{body}");
+    let service = json!({
+        "metadata": {"name": "v2.keelson.dev"},
+        "spec": {"group": "keelson.dev", "version": "v2", "groupPriorityMinimum": 1, "versionPriority": 1},
+    });
+    let (code, body) = operator
+        .create("/apis/apiregistration.k8s.io/v1/apiservices", service)
         .await;
     assert_eq!(code, StatusCode::FORBIDDEN, "{body}");
 }

@@ -30,7 +30,10 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     let (workstation, hosts) = boot("object", &builds, 2);
     let [one, two] = &hosts[..] else { unreachable!() };
     workstation.write("cluster.yaml", two_hosts_file("worker").as_bytes());
-    run(&workstation, "keelson apply -f cluster.yaml");
+    run(
+        &workstation,
+        "keelson apply -f cluster.yaml --write-kubeconfig admin.kubeconfig",
+    );
     let (manifests, commands) = examples(PAGE);
     wait_for_state(one, "Applied");
     assert!(run(one, &commands[0]).contains("10.0.0.2"));
@@ -40,7 +43,7 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     wait_for_state(one, "Progressing");
     run(one, "systemctl kill --signal KILL keelson-config");
     run(one, &commands[2]);
-    run(two, "grep 'maxPods: 150' /etc/kubernetes/kubelet.yaml");
+    run(two, "grep 'maxPods.*150' /etc/kubernetes/kubelet.yaml");
     assert!(run(one, "keelson config history").contains("generation 2 of the ClusterConfiguration"));
 
     eprintln!("--- a mistake changes nothing, and can be discarded");
@@ -71,6 +74,23 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     assert!(exported.contains("/auth/password"), "{exported}");
     assert!(!exported.contains("first-secret") && !exported.contains("no-such-flag"));
 
+    eprintln!("--- an edit during a command's change does not undo it");
+    run(two, "systemctl stop keelson-config");
+    one.write(
+        "cluster.yaml",
+        with_password("later-secret").replace("nodes,", "later,").as_bytes(),
+    );
+    std::thread::scope(|scope| {
+        scope.spawn(|| run(one, APPLY));
+        wait_for(one, "kubectl get nodeoperations", "Running");
+        patch(one, r#"{"kubelet": {"maxPods": 151}}"#);
+        run(two, "systemctl start keelson-config");
+    });
+    assert!(wait_for_state(one, "Failed").contains("a command has changed the configuration"));
+    run(one, "kubectl delete clusterconfiguration cluster");
+    wait_for_state(one, "Applied");
+    assert!(run(one, &commands[0]).contains("username: later"));
+
     eprintln!("--- a Secret counts only with its digest");
     run(one, "printf second-secret >password");
     let digest = run(one, &commands[4]);
@@ -92,6 +112,10 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     wait_for_state(one, "Applied");
 
     eprintln!("--- a workstation needs only a kubeconfig");
+    workstation.write(
+        "admin.kubeconfig",
+        run(one, "kubectl config view --raw --flatten").as_bytes(),
+    );
     let remote = |command: &str| format!("keelson config {command} --kubeconfig admin.kubeconfig");
     let manifest = "manifests: {a.yaml: '{apiVersion: v1, kind: ConfigMap, metadata: {name: add-on}}'}\n";
     workstation.write("cluster.yaml", (with_password("third-secret") + manifest).as_bytes());

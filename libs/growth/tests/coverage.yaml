@@ -144,6 +144,7 @@ annotations:
   - keelson.dev/provisions-nfs
   - keelson.dev/reboot
   - keelson.dev/release
+  - keelson.dev/request
   - keelson.dev/restore
   - keelson.dev/restore-origin
   - keelson.dev/restore-status

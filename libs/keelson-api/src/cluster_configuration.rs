@@ -14,6 +14,8 @@ pub const NAME: &str = "cluster";
 pub const READY: &str = "Ready";
 /// On the object: which revision an agent has written into which generation's spec.
 pub const EXPORTED_ANNOTATION: &str = "keelson.dev/exported";
+/// On the object: a [`Request`], as JSON.
+pub const REQUEST_ANNOTATION: &str = "keelson.dev/request";
 /// On the Secrets in which `keelson config apply` hands secret values to the agents.
 pub const TRANSFER_LABEL: &str = "keelson.dev/config-values";
 
@@ -84,6 +86,12 @@ fn adapt(schema: &mut Value) {
     let Some(keywords) = schema.as_object_mut() else { return };
     keywords.remove("propertyNames");
     keywords.retain(|keyword, value| keyword != "format" || value == "int32" || value == "int64");
+    if let Some(Value::String(description)) = keywords.get_mut("description")
+        && let Some((contents, path)) = description.split_once(", or the path of ")
+    {
+        let rest = path.split_once(". ").map_or("", |(_, rest)| rest);
+        *description = format!("{contents}. {rest}").trim_end().to_owned();
+    }
     // A stored default would stay when a release changes it, and would read as a change in Git.
     if let Some(default) = keywords.remove("default").filter(|default| !default.is_object())
         && let Some(Value::String(description)) = keywords.get_mut("description")
@@ -188,6 +196,14 @@ pub struct Rollout {
     #[serde(skip_serializing_if = "is_default")]
     #[schemars(length(max = 1000), inner(length(max = 253)))]
     pub ignore_namespaces: Vec<String>,
+}
+
+/// Who has written a generation with `keelson config apply`, and the flags, which apply to no later one.
+#[derive(Serialize, Deserialize)]
+pub struct Request {
+    pub generation: i64,
+    pub operator: String,
+    pub rollout: Rollout,
 }
 
 /// Whether the cluster has this configuration. Each node's revision is in its NodeAgent.

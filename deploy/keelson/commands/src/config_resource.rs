@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use api::meta::ObjectMeta;
-use keelson_api::cluster_configuration::{ClusterConfigurationSpec, NAME, Rollout, State};
-use keelson_api::node_operation::OperationType;
-use keelson_host::cluster::api::ApiClient;
+use keelson_api::cluster_configuration::{ClusterConfigurationSpec, NAME, REQUEST_ANNOTATION, Request, Rollout, State};
+use keelson_api::node_operation::{OperationType, Phase};
+use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::cluster::config_resource::{self, ClusterConfiguration, MAX_VALUE_BYTES};
 use keelson_host::cluster::config_store::StoredConfig;
 use keelson_host::cluster::rollout::retry;
 use keelson_host::cluster::workloads::WorkloadsFlag;
-use keelson_host::cluster::{config_objects, config_staging};
+use keelson_host::cluster::{config_objects, config_staging, lease};
 use keelson_host::config::file::ConfigFile;
 use keelson_host::config::{ClusterConfig, diff, resource};
 use keelson_host::system::output;
@@ -69,36 +69,34 @@ pub(crate) async fn apply(api: &ApiClient, file: ConfigFile, workloads: &Workloa
         config_rollout::follow(api, other).await?;
     }
     let (previous, new) = print_changes(api, file).await?;
-    let (settings, secrets) = resource::split(&new);
+    let (_, secrets) = resource::split(&new);
     if let Some((path, _)) = secrets.iter().find(|(_, value)| value.len() > MAX_VALUE_BYTES) {
         bail!("{path} exceeds the 1 MiB of a Secret; split it, or run this command on a control plane node");
     }
+    if let Some(stored) = StoredConfig::read(api).await?.filter(|stored| stored.next.is_some()) {
+        output::line("rolling back an unfinished change");
+        let undoing = config_rollout::start(api, "config apply", &stored, workloads, true).await?;
+        let ended = config_rollout::follow(api, undoing).await?;
+        ensure!(
+            ended.status.phase == Some(Phase::Canceled),
+            output::single_line(&ended.status.message)
+        );
+    }
+    let last = config_resource::spec_of(&new, Some(&previous));
     let spec = ClusterConfigurationSpec {
-        settings,
         secret_values: config_resource::store_values(api, &secrets).await?,
-        rollout: Rollout {
-            ignore_workloads: workloads.ignore_workloads,
-            ignore_namespaces: workloads.ignore_namespace.clone(),
-        },
+        ..last.clone()
     };
     // Without a verdict, as when the API is away, the agents go on, and delete the Secrets later.
-    let verdict = roll_out(api, &spec).await?;
-    // The digests of the passwords go too. A spec that has failed would stay a problem in `keelson status`.
-    let last = match (&verdict, previous.status.state()) {
-        (Ok(_), _) => Some(config_resource::spec_of(&new)),
-        (Err(_), Some((State::Applied, _))) => Some(previous.spec.clone()),
-        (Err(_), _) => None,
-    };
+    let verdict = roll_out(api, &spec, workloads).await?;
     retry(AGENT_TIMEOUT, async || {
-        match (
-            config_resource::get(api).await?.filter(|object| object.spec == spec),
-            &last,
-        ) {
-            (Some(object), Some(last)) if *last != spec => {
-                config_resource::write(api, Some(&object), last, BTreeMap::new()).await?;
+        match config_resource::get(api).await?.filter(|object| object.spec == spec) {
+            // It would stay a problem in `keelson status`. An agent creates it again from what the cluster has.
+            Some(_) if verdict.is_err() => drop(api.delete_custom::<ClusterConfigurationSpec>("", NAME).await?),
+            // Without the digests of the passwords.
+            Some(object) if last != spec => {
+                drop(config_resource::write(api, Some(&object), &last, BTreeMap::new()).await?)
             }
-            // An agent creates it again from the configuration that the cluster has.
-            (Some(_), None) => drop(api.delete_custom::<ClusterConfigurationSpec>("", NAME).await?),
             _ => {}
         }
         let references = || {
@@ -120,12 +118,34 @@ pub(crate) async fn apply(api: &ApiClient, file: ConfigFile, workloads: &Workloa
 }
 
 /// The agents' verdict: whether the cluster has changed, or why it does not take the spec.
-async fn roll_out(api: &ApiClient, spec: &ClusterConfigurationSpec) -> Result<Result<bool, String>> {
-    let written = retry(Duration::from_secs(5), async || {
-        let read = config_resource::get(api).await?;
-        config_resource::write(api, read.as_ref(), spec, BTreeMap::new()).await
+async fn roll_out(
+    api: &ApiClient,
+    spec: &ClusterConfigurationSpec,
+    workloads: &WorkloadsFlag,
+) -> Result<Result<bool, String>> {
+    let written = retry(AGENT_TIMEOUT, async || {
+        let read = config_resource::get(api).await?.context("no agent has created it")?;
+        let revision = StoredConfig::read(api).await?.unwrap_or_default().current.id;
+        // Otherwise the agents would take the new spec for an edit of an outdated one.
+        ensure!(read.status.revision == revision, "no agent has brought it up to date");
+        let request = Request {
+            generation: read.metadata.generation.unwrap_or_default() + i64::from(read.spec != *spec),
+            operator: lease::operator(),
+            rollout: Rollout {
+                ignore_workloads: workloads.ignore_workloads,
+                ignore_namespaces: workloads.ignore_namespace.clone(),
+            },
+        };
+        let annotations = BTreeMap::from([(REQUEST_ANNOTATION.to_owned(), serde_json::to_string(&request)?)]);
+        match config_resource::write(api, Some(&read), spec, annotations).await {
+            Err(error) if matches!(status_code(&error), Some(403 | 422)) => Ok(Err(error)),
+            written => written.map(Ok),
+        }
     });
-    let written = written.await.context("cannot change the ClusterConfiguration")?;
+    let written = written
+        .await
+        .flatten()
+        .context("cannot change the ClusterConfiguration")?;
     let (mut has_changed, mut since) = (false, Instant::now());
     loop {
         let object = retry(AGENT_TIMEOUT, async || config_resource::get(api).await).await?;

@@ -82,7 +82,7 @@ pub struct ClusterConfig {
     /// Daily backups. `{}` enables them with the defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSettings>,
-    /// Add-ons: the path of a directory of manifests, or their text by file name.
+    /// Add-ons: the text of manifests by file name, or the path of their directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("type" = ["object", "string"], "format" = "manifest-directory"))]
     pub manifests: BTreeMap<String, String>,

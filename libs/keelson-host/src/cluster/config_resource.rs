@@ -28,7 +28,7 @@ pub async fn get(api: &ApiClient) -> Result<Option<ClusterConfiguration>> {
 }
 
 /// The spec of a cluster that has `config` already, so that its secret keys keep their values.
-pub fn spec_of(config: &ClusterConfig) -> Spec {
+pub fn spec_of(config: &ClusterConfig, present: Option<&ClusterConfiguration>) -> Spec {
     let (settings, secrets) = resource::split(config);
     let kept = |path| SecretValue {
         path,
@@ -37,7 +37,7 @@ pub fn spec_of(config: &ClusterConfig) -> Spec {
     Spec {
         settings,
         secret_values: secrets.into_keys().map(kept).collect(),
-        ..Spec::default()
+        rollout: present.map(|object| object.spec.rollout.clone()).unwrap_or_default(),
     }
 }
 
@@ -110,13 +110,15 @@ pub async fn store_values(api: &ApiClient, values: &SecretValues) -> Result<Vec<
     Ok(stored)
 }
 
-/// Deletes the Secrets of [`store_values`] that `is_due` selects.
-pub async fn delete_values(api: &ApiClient, is_due: impl Fn(&ObjectMeta) -> bool) -> Result<()> {
+/// Deletes the Secrets of [`store_values`] that `is_due` selects, and returns their names.
+pub async fn delete_values(api: &ApiClient, is_due: impl Fn(&ObjectMeta) -> bool) -> Result<Vec<String>> {
+    let mut deleted = Vec::new();
     for mut secret in api.list(SECRETS, TRANSFER_LABEL).await? {
         let metadata: ObjectMeta = serde_json::from_value(secret["metadata"].take())?;
         if let Some(name) = metadata.name.as_ref().filter(|_| is_due(&metadata)) {
             api.delete(&format!("{SECRETS}/{name}")).await?;
+            deleted.push(name.clone());
         }
     }
-    Ok(())
+    Ok(deleted)
 }

@@ -54,15 +54,16 @@ fn take_secrets(path: &str, value: &mut Value, secrets: &mut SecretValues) {
     }
 }
 
-fn is_secret(path: &str, value: &str) -> bool {
+/// Whether [`split`] keeps this value out of the spec.
+pub fn is_secret(path: &str, value: &str) -> bool {
     let names = Vec::from_iter(path.split('/'));
     let matches = |pattern: &&str| {
         let mut pairs = pattern.split('/').zip(&names);
         pattern.split('/').count() == names.len() && pairs.all(|(wanted, name)| wanted == "*" || wanted == *name)
     };
-    match names[1..] {
-        ["manifests", _] => true,
-        ["fencing", .., "options", name] => fence_agent::is_secret(name),
+    match names[..] {
+        ["", "manifests", _] => true,
+        ["", "fencing", .., "options", name] => fence_agent::is_secret(name),
         _ => SECRET_KEYS.iter().any(matches) || (PROXY_URL_KEYS.contains(&path) && value.contains('@')),
     }
 }
