@@ -1,5 +1,8 @@
 //! Extracts the descriptions of all built-in kinds from k8s-openapi, compressed, for the OpenAPI documents. Types, list
 //! keys and merge rules are in `api::schema`.
+//!
+//! The repository therefore holds no copy of upstream's text. This script uses the same features of k8s-openapi as the
+//! programs, so that they share one build of that crate.
 
 use std::collections::BTreeMap;
 use std::error::Error;

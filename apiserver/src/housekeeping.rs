@@ -1,4 +1,7 @@
 //! Periodic work on the store and its metrics.
+//!
+//! History is compacted after a limited time even if there is space for more. Watchers gain nothing from more, and
+//! clients should see the same 410 responses as with upstream.
 
 use std::sync::Arc;
 use std::time::Duration;

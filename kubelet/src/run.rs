@@ -1,4 +1,7 @@
 //! Wires the kubelet's subsystems together. `serve_until` has the order of startup and shutdown.
+//!
+//! Each subsystem gets only the dependencies that it uses. Only pod workers can start a pod (`PodWorkerDeps`); the
+//! others can list and terminate pods (`PodWorkers`, `AdmittedPods`).
 
 use crate::api_client::ApiServerClient;
 use crate::api_pods::ApiPodSource;

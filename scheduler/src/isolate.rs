@@ -1,4 +1,6 @@
 //! Confines a panic to the pod that caused it. The pod outlives a restart, so exiting would be a crash loop.
+//!
+//! Plugins only read the cluster cache, so it stays consistent when one panics.
 
 use api::ObjectKey;
 

@@ -3,6 +3,9 @@
 //! A pod without its own constraints is spread with the other pods of its controller: softly over hosts and zones,
 //! unless its profile has other defaults. (Upstream uses the selectors of the pod's Services and controllers, which
 //! match the same pods in all but unusual cases.)
+//!
+//! Going by the controller needs no caches of Services or ReplicaSets. The pods of DaemonSets and Jobs are not spread
+//! by default.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

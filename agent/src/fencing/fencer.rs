@@ -1,4 +1,7 @@
 //! Carries out the steps that [`plan`] decides. All I/O goes through [`FencingHost`], which the simulation replaces.
+//!
+//! Only the process that has just confirmed a power-off sets the out-of-service taint. The ConfigMap only coordinates
+//! the control plane nodes, so a stale or forged record cannot make a pod run twice.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

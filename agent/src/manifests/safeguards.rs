@@ -1,4 +1,7 @@
 //! Decides when an object that has left the folder may be deleted. No I/O.
+//!
+//! A missing manifest is not proof of intent. Pruning therefore waits, and needs a confirmation if the removal looks
+//! like an accident or would delete data.
 
 use std::collections::HashMap;
 

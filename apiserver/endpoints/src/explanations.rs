@@ -2,6 +2,8 @@
 //!
 //! Their ports may be closed or on loopback, and a user's token must not reach a node. So this server authorizes the
 //! user, and asks them with its own certificate.
+//!
+//! The daemons mark the parts that a tenant may see. An older daemon's answer counts as unmarked.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! The stored form of a custom object: a protobuf message of the object's metadata (field 1, as in every kind, so that the store and all
 //! selectors read it as it is), the rest of the object as JSON text (2), the version it was written in (3) and the fingerprint of the schema
 //! it has been pruned by and defaulted from (4).
+//!
+//! While the fingerprint matches the current schema, the object is served as stored.
 
 use api::Error;
 use api::schema::{self, Message};

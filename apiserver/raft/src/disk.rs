@@ -2,6 +2,9 @@
 //!
 //! The interface is small so that the simulation can substitute a disk that loses unsynced data, tears writes, fills up
 //! and corrupts files. The durability of acknowledged writes depends only on the guarantees documented here.
+//!
+//! A file found at startup may not be durable yet, because a killed process leaves its writes in the page cache. It
+//! must be synced before anything depends on it.
 
 use std::fmt;
 use std::fs::{File, OpenOptions, TryLockError};

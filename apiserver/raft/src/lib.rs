@@ -6,6 +6,9 @@
 //!
 //! On disk: `data_dir/raft` (log, vote), `data_dir/snap` (snapshot), `data_dir/state` (sled), `data_dir/lock`;
 //! temporarily `data_dir/restore` ([`restore`]).
+//!
+//! openraft 0.10 has some of what this crate adds to 0.9, but its authors do not test mixed-version clusters. Before an
+//! upgrade to it, the simulation in `tests/members` must pass with such a cluster.
 
 pub mod backup;
 mod batcher;

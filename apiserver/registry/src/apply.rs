@@ -1,4 +1,7 @@
 //! Server-side apply and managed-fields tracking.
+//!
+//! Field managers are recorded before admission, so that changes by webhooks, policies and the kind's own rules are not
+//! attributed to the caller.
 
 use std::borrow::Cow;
 

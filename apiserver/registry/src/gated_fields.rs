@@ -1,5 +1,7 @@
 //! Drops the fields of disabled features from objects that are written, as upstream does. A feature that the stored
 //! object already uses keeps its fields, so that turning a gate off does not damage existing objects.
+//!
+//! One table has the gates and their fields for all kinds, so that no strategy handles them.
 
 #[cfg(test)]
 mod coverage;

@@ -3,6 +3,8 @@
 //! Every node has a kube-proxy certificate, and network policies need the pods of all nodes. With full pods,
 //! compromising one node would expose the environment of every container in the cluster, which the kubelet's own
 //! certificate does not allow.
+//!
+//! The redaction applies by user instead of by role, so that the roles of existing clusters keep their permissions.
 
 use std::sync::{Arc, LazyLock};
 

@@ -1,5 +1,8 @@
 //! Checks that a request is served: the verbs, scope and names of each resource and subresource. Applies to both REST
 //! and gRPC.
+//!
+//! It is the only such check, so a request cannot be authorized for a cluster-scoped kind through a namespace, or for a
+//! subresource with a verb that it does not have.
 
 use api::Error;
 use types::access::RequestAttributes;

@@ -1,4 +1,6 @@
 //! Keeps the JSON form of recently read entries, so that it is encoded once for all watchers and for repeated lists.
+//!
+//! Only a get, list or watch fills the cache. The response to a write does not.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};

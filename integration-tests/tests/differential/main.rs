@@ -8,6 +8,10 @@
 //! | `KEELSON_REGENERATE` | the API tests run upstream's server and rewrite their recordings |
 //! | `KEELSON_SCENARIOS` | comma-separated substrings; only controller scenarios with one of them in their name run |
 //! | `KEELSON_LOGS` | a directory that receives the daemons' logs of the controller tests |
+//!
+//! An intended difference is listed with its reason in an `accepted.rs`, and names one leaf field, list element or
+//! cause. Known bugs are listed the same way in `api/open.rs`. Each run prints how often it used each entry, so that
+//! unused ones can be removed.
 
 mod api;
 mod controllers;

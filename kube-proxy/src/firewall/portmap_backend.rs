@@ -2,6 +2,9 @@
 //!
 //! Left alone, it uses iptables even if the kernel lacks the modules. Without iptables it uses nftables, where versions
 //! 1.6 to 1.8 also redirect traffic that is addressed to other hosts and pods (CVE-2025-67499).
+//!
+//! Host ports stay with that plugin instead of kube-proxy's own rules, so that they exist before a pod starts and
+//! survive a rollback.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

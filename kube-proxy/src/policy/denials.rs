@@ -2,6 +2,9 @@
 //!
 //! The kernel samples one denied packet per pod, direction and [`SAMPLE_INTERVAL`], so that a port scan or a busy
 //! pod cannot fill the sets. Several clients of one pod compete for its ingress sample.
+//!
+//! The samples are in two plain dynamic sets, one of pods and one of connections. One dynamic map would do, but nft
+//! 1.0.6 aborts on it, and a script that does not load enforces nothing.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,4 +1,7 @@
 //! Renders policies as nft scripts.
+//!
+//! Each policy is one chain per direction, which all its pods jump to. A rule matches a set of peers and a set of
+//! ports, and port names become sets of address and port, so nothing is planned per pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};

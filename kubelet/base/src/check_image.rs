@@ -1,4 +1,6 @@
 //! The image of `keelson check`: the kubelet's own executable with its shared libraries, built when a pod needs it.
+//!
+//! The pods therefore need no registry and no host path, and each node has the right architecture.
 
 use crate::image_archive::BuiltinImage;
 use crate::runtime::CriClient;

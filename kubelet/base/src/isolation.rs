@@ -1,4 +1,7 @@
 //! Keeps work that hangs or panics for one pod, volume or namespace from affecting the others.
+//!
+//! No loop over all pods may wait for one of them. A call into a volume cannot be cancelled, so it runs on its own
+//! thread, and the loop continues after a timeout without starting a second call.
 
 use futures_util::FutureExt as _;
 use std::hash::Hash;

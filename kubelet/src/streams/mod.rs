@@ -2,6 +2,8 @@
 //!
 //! Stateless: a stream ends when either side closes. The first reply confirms that the runtime accepted the call;
 //! earlier failures are the call's own error.
+//!
+//! containerd's streaming server also supports WebSocket v4, but that protocol cannot half-close standard input.
 
 mod command;
 mod ports;

@@ -1,4 +1,6 @@
 //! mimalloc, for the daemons that make many small allocations.
+//!
+//! It is built without transparent huge pages, which increased the resident memory of kube-apiserver by half.
 
 mod zero;
 

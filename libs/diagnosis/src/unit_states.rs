@@ -1,4 +1,6 @@
 //! What a node's agent reports about its systemd units. It tells a failure from a disabled unit or a closed port.
+//!
+//! A heartbeat or a successful probe overrides the report, which may be old.
 
 pub use keelson_api::names::NODE_REPORT_ANNOTATION as REPORT_ANNOTATION;
 use serde_json::Value;

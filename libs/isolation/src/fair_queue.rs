@@ -1,4 +1,6 @@
 //! A queue that shares its workers' time among namespaces, however many items each one has.
+//!
+//! It counts time instead of items, because one item can cost a thousand times as much as another.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

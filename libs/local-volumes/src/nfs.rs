@@ -3,6 +3,9 @@
 //! kube-controller-manager creates the PersistentVolume, and the kubelet that first mounts it creates the directory. To
 //! delete a released volume, kube-controller-manager gives it [`crate::NODE_LABEL`]. That node's kubelet removes the
 //! directory and then the PersistentVolume.
+//!
+//! Kubelets do that work because kube-controller-manager cannot mount. They take turns, and the PersistentVolume goes
+//! last, so nothing has to be handed over.
 
 /// Its name in a StorageClass.
 pub const PROVISIONER: &str = "keelson.dev/nfs";

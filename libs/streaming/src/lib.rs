@@ -3,6 +3,8 @@
 //!
 //! kube-apiserver serves them, and the kubelet uses them to call containerd's streaming server. Nothing here knows
 //! about pods: the inputs and outputs are bytes, terminal sizes and a final status.
+//!
+//! It is a separate crate so that no other daemon links these protocols.
 
 mod connection;
 pub mod port_forward;

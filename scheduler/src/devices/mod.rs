@@ -1,5 +1,8 @@
 //! Dynamic resource allocation: tracks available and allocated devices, and allocates devices to a pod's
 //! ResourceClaims.
+//!
+//! The API server does not detect two claims for the same device, so the scheduler is the only source of truth. It
+//! remembers an allocation until the claim reflects it, whatever happens to the pod.
 
 mod allocator;
 mod capacity;

@@ -3,6 +3,9 @@
 //! [`settings`] has the configuration, [`messages`] the wire format, and [`call`] the transport. The scheduler decides
 //! which pods need them ([`ExtenderConfig::is_interested`]), queries them for one pod at a time through
 //! [`extender_client`], and keeps scheduling other pods meanwhile.
+//!
+//! Upstream's loop waits for the response. Here the cluster may have changed by then, so the response is checked
+//! against its current state.
 
 mod call;
 mod extender_client;

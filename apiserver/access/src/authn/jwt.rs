@@ -1,5 +1,8 @@
 //! JSON Web Tokens: signing (ES256, RS256), verifying (also RS384, RS512, PS256, PS384, PS512, ES384, ES512) and key
 //! sets. Independent of Kubernetes.
+//!
+//! It uses ring directly. jsonwebtoken 12 has no ring backend, and lacks ES512, which upstream accepts from OIDC
+//! issuers.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;

@@ -2,6 +2,10 @@
 //!
 //! The result goes to [`NodeHeartbeats`]. The node lifecycle controller then adds the taint [`LOST`], within its usual
 //! rate limits, and taint eviction stops honoring the default toleration ([`tolerations`]).
+//!
+//! Kubelets probe on request, through the API server's node proxy, so that each reply is authenticated and no port is
+//! added. kube-proxy's own probes are not used, because its identity is the same on all nodes and an add-on can replace
+//! it.
 
 #[cfg(test)]
 mod tests;

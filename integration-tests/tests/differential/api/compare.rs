@@ -1,4 +1,6 @@
 //! Compares two responses, after masking what cannot be equal: resource versions, UIDs, current times, and allocated addresses and ports.
+//!
+//! For a rejected request, it compares the code, the reason, and the set of causes by field and reason.
 
 use std::collections::BTreeMap;
 

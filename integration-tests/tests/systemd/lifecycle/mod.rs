@@ -1,5 +1,23 @@
 //! A year of operation: a seeded sequence of what operators do, on hosts that are installed from packages, while
-//! certificates, tokens and backups expire within minutes.
+//! certificates, tokens and backups expire within minutes. The cluster is checked after each step.
+//!
+//! Without `SEED=`, the seed is the time. An odd seed starts from the last release. `CASES=` is the number of rounds.
+//! `ONLY=` names tasks of `plan.rs` in lowercase, such as `rotateca`, and skips the final wait for certificates to
+//! expire.
+//!
+//! Certificates last 15 minutes, pods' tokens 10, volume backups 5, and join tokens and events 2. A round rotates the
+//! CAs and the service account key three times. In two of five steps, a `keelson` command that still runs after a
+//! random delay of up to 30 seconds is killed and run again.
+//!
+//! | The test leaves out | Covered by |
+//! |---|---|
+//! | Revoking old tokens with `--end-tokens`, which waits an hour | The `rotation` test of the part `systemd` |
+//! | Rotation of WireGuard keys | The part `kernel` |
+//! | Rotation of the encryption key, which never expires | The manual's tests in the part `systemd` |
+//! | Loss of unsynced writes: a power cut only kills the host's processes | The tests of `apiserver/raft` |
+//!
+//! No test covers slow leaks. Here a daemon may reach twice its first memory, descriptors, threads and series, plus an
+//! allowance, and renewals restart the control plane.
 
 mod clients;
 mod expiry;

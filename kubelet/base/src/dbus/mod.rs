@@ -1,6 +1,7 @@
 //! A blocking connection to the D-Bus system bus, with one call at a time, and signals. Runs on its own thread.
 //!
-//! It has only the few messages that systemd and logind need. ARCHITECTURE.md has the cost of zbus.
+//! It has only the few messages that systemd and logind need. For the same calls, zbus 6.9 with only its `tokio`
+//! feature adds ten crates and 770 kB to a size-optimized executable.
 
 pub mod message;
 

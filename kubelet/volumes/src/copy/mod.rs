@@ -1,5 +1,5 @@
 //! Clones and snapshots of the built-in provisioner's volumes. Both are PersistentVolumes that begin as a copy of
-//! another one on this node.
+//! another one on this node. They are therefore one operation here, and nodes need no access to the snapshot API.
 //!
 //! A copy is built in a staging directory and renamed when it is durable, so a volume that exists is complete.
 

@@ -1,5 +1,8 @@
 //! Joining with a token: this host requests from the cluster everything a bundle would contain. Private keys are
 //! generated locally.
+//!
+//! The token is good for a kubelet certificate. As that node, the host then requests the others, under names that
+//! cannot belong to another node.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};

@@ -10,6 +10,9 @@
 //! [`ensure`] is idempotent: it keeps valid certificates and issues those that are missing, about to expire, signed by
 //! another CA or issued for other names. It never replaces a CA or the service account key, which would invalidate
 //! every certificate and token at once; [`rotation`] does that in stages.
+//!
+//! The front proxy has its own CA so that a certificate from the cluster CA is not enough to act on behalf of other
+//! users.
 
 mod authority;
 mod certificate;

@@ -1,4 +1,7 @@
 //! Replaces kubeadm's control plane on this host with Keelson's.
+//!
+//! The switch is one step on one host, while the other API servers are stopped, so that it can be undone without the
+//! workstation. Objects are read through the old API, because etcd's values may be encrypted or in old versions.
 
 use std::fs;
 use std::net::IpAddr;
