@@ -1,11 +1,12 @@
 //! This node's NodeAgent: carries out its action, and writes its status.
 
 mod reboot_required;
+pub(crate) mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use api::ObjectKey;
 use client::{Cache, CustomApi, ListParams, TypedObject};
 use controller::{Action, Error};
@@ -20,6 +21,7 @@ use keelson_host::system::retry::retry_for;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::upgrade::JobState;
 use crate::context::{Context, blocking};
 
 const NAME: &str = "node-agent";
@@ -66,9 +68,7 @@ pub(crate) fn start(context: &Context, configuration: watch::Receiver<Option<Nod
         async move {
             match agent.reconcile(&key).await {
                 Err(error) if error.is_transient() => Ok(Action::RequeueAfter(RETRY_INTERVAL)),
-                outcome => outcome
-                    .map(|()| Action::Done)
-                    .map_err(Error::client("update the NodeAgent")),
+                outcome => outcome.map_err(Error::client("update the NodeAgent")),
             }
         }
     });
@@ -84,15 +84,23 @@ struct OwnAgent {
 }
 
 impl OwnAgent {
-    async fn reconcile(&self, key: &ObjectKey) -> client::Result<()> {
+    async fn reconcile(&self, key: &ObjectKey) -> client::Result<Action> {
         let Some(mut agent) = self.cache.get(key) else {
-            return Ok(());
+            return Ok(Action::Done);
         };
         if self.new_action(&agent).is_some() {
             // The cache may be from before a partition, and the request withdrawn since.
             agent = Arc::new(self.api.get("", &key.name).await?);
         }
-        if let Some(action) = self.new_action(&agent) {
+        let action = self.new_action(&agent);
+        let mut status = agent.status.clone();
+        let (requested, is_announced) = (action.clone(), status.upgrading);
+        let job = blocking("upgrade", move || upgrade::tend(requested.as_ref(), is_announced)).await;
+        status.upgrading = job == JobState::Busy;
+        if let JobState::Finished(mut result) = job {
+            result.error = result.error.map(|error| truncated(&error, MAX_ERROR_LENGTH));
+            *self.finished.lock() = Some(result);
+        } else if let Some(action) = action.filter(|_| !status.upgrading) {
             let (id, is_reboot) = (action.id.clone(), action.r#type == NodeActionType::Reboot);
             let boot_id = action.boot_id.clone();
             tracing::info!(operation = action.operation, action = ?action.r#type, "carrying out a request");
@@ -105,7 +113,6 @@ impl OwnAgent {
             };
             *self.finished.lock() = Some(ActionResult { id, boot_id, error });
         }
-        let mut status = agent.status.clone();
         status.version = env!("CARGO_PKG_VERSION").into();
         status.reboot_required = *self.reboot_required.borrow();
         status.last_action = self.finished.lock().clone().or(status.last_action);
@@ -115,7 +122,11 @@ impl OwnAgent {
         if status != agent.status {
             self.api.update_status(&agent, &status).await?;
         }
-        Ok(())
+        Ok(Action::RequeueAfter(if status.upgrading {
+            upgrade::POLL_INTERVAL
+        } else {
+            upgrade::EXPIRY_INTERVAL
+        }))
     }
 
     fn new_action(&self, agent: &TypedObject<NodeAgentSpec>) -> Option<NodeAction> {
@@ -136,6 +147,9 @@ fn perform(action: &NodeAction) -> Result<()> {
         NodeActionType::RenewCertificates => retry_for(RENEWAL_RETRIES, || {
             renewal::renew_due_with_lease(time::OffsetDateTime::now_utc())
         }),
+        NodeActionType::CheckRelease | NodeActionType::UpgradeApiServer | NodeActionType::Upgrade => {
+            bail!("the action lacks the field upgrade")
+        }
     }
 }
 

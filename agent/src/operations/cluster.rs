@@ -5,7 +5,7 @@ use api::Object;
 use api::core::v1::Node;
 use api::meta::ObjectMeta;
 use client::TypedObject;
-use keelson_api::node_agent::{NodeAction, NodeActionType, NodeAgentSpec};
+use keelson_api::node_agent::{NodeAction, NodeActionType, NodeAgentSpec, NodeUpgrade};
 use keelson_api::node_operation::{Baseline, CurrentNode, NodeProgress, NodeState};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::nodes::{self, ClusterNode, ServerProblems};
@@ -73,15 +73,39 @@ impl LiveCluster<'_> {
 
     /// Asks a node's agent for an action, or with `None` takes the request back.
     pub async fn set_action(&self, node: &CurrentNode, r#type: Option<NodeActionType>) -> Result<()> {
-        let action = r#type.map(|r#type| NodeAction {
+        self.write_action(node, r#type.map(|r#type| self.action(node, r#type)))
+            .await
+    }
+
+    pub async fn request_upgrade(
+        &self,
+        node: &CurrentNode,
+        r#type: NodeActionType,
+        upgrade: NodeUpgrade,
+    ) -> Result<()> {
+        let action = NodeAction {
+            upgrade: Some(upgrade),
+            ..self.action(node, r#type)
+        };
+        self.write_action(node, Some(action)).await
+    }
+
+    fn action(&self, node: &CurrentNode, r#type: NodeActionType) -> NodeAction {
+        NodeAction {
             id: self.action_id(),
             r#type,
             operation: self.operation.name().to_owned(),
             boot_id: node.boot_id.clone(),
-        });
+            upgrade: None,
+        }
+    }
+
+    async fn write_action(&self, node: &CurrentNode, action: Option<NodeAction>) -> Result<()> {
         let agent = self.api.get_custom::<NodeAgentSpec>("", &node.name).await?;
-        if agent.context("its NodeAgent does not exist yet")?.spec.action != action {
-            let patch = json!({"spec": {"action": action}});
+        let present = agent.context("its NodeAgent does not exist yet")?.spec.action;
+        if present != action {
+            // A merge patch would keep the fields of an earlier action, so that one is removed first.
+            let patch = json!({"spec": {"action": action.filter(|_| present.is_none())}});
             self.api.patch_custom::<NodeAgentSpec>("", &node.name, &patch).await?;
         }
         Ok(())
@@ -93,8 +117,11 @@ impl LiveCluster<'_> {
             bail!("its release takes no requests through the API; {by_hand}");
         }
         let agent = self.api.get_custom::<NodeAgentSpec>("", name).await?;
-        let result = agent.and_then(|agent| agent.status.last_action);
-        let result = result.filter(|result| result.id == self.action_id());
+        let status = agent.map(|agent| agent.status).unwrap_or_default();
+        let result = status.last_action.filter(|result| result.id == self.action_id());
+        if result.is_none() && status.upgrading {
+            bail!("its upgrade is running; see `journalctl -u keelson-upgrade` on it");
+        }
         let result = result.context("its agent has not responded; see `journalctl -u keelson-config` on it")?;
         result.error.map_or(Ok(()), |error| Err(Fatal(error).into()))
     }
@@ -113,10 +140,14 @@ impl Cluster for LiveCluster<'_> {
         let mut problems = nodes::server_problems(self.api, &nodes::list(self.api).await?).await;
         for (name, problem) in problems.iter_mut().filter(|(_, problem)| problem.is_none()) {
             // Its operation may have been canceled, or have skipped it, a moment ago.
-            if let Some(agent) = self.api.get_custom::<NodeAgentSpec>("", name).await?
-                && is_about_to_reboot(&agent, nodes::boot_id(&self.existing_node(name).await?))
-            {
+            let Some(agent) = self.api.get_custom::<NodeAgentSpec>("", name).await? else {
+                continue;
+            };
+            let node = self.existing_node(name).await?;
+            if is_about_to_reboot(&agent, nodes::boot_id(&node)) {
                 *problem = Some("its host is about to reboot".into());
+            } else if agent.status.upgrading && !legacy::lacks_node_agent(&node) {
+                *problem = Some("its host is being upgraded".into());
             }
         }
         Ok(problems)

@@ -21,6 +21,7 @@ use super::plan::{self, Outcome};
 use super::reboot::RebootProcedure;
 use super::reconfigure::ReconfigureProcedure;
 use super::rotation::RotationProcedure;
+use super::upgrade::UpgradeProcedure;
 use super::{Operation, step};
 use crate::context::{Context, blocking};
 
@@ -228,12 +229,16 @@ impl Driver {
         let api = &self.context.rest()?;
         let cluster = &LiveCluster { api, operation };
         let attempt = async {
-            match (&operation.spec.reboot, &operation.spec.reconfigure) {
-                (Some(settings), _) => {
+            let spec = &operation.spec;
+            match (&spec.reboot, &spec.reconfigure, &spec.upgrade) {
+                (Some(settings), _, _) => {
                     step::perform(cluster, &RebootProcedure { cluster, settings }, operation, elapsed).await
                 }
-                (_, Some(settings)) => {
+                (_, Some(settings), _) => {
                     step::perform(cluster, &ReconfigureProcedure { cluster, settings }, operation, elapsed).await
+                }
+                (_, _, Some(settings)) => {
+                    step::perform(cluster, &UpgradeProcedure { cluster, settings }, operation, elapsed).await
                 }
                 _ => step::perform(cluster, &RotationProcedure { cluster }, operation, elapsed).await,
             }

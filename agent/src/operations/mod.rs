@@ -1,7 +1,7 @@
 //! Carries out NodeOperations, on control-plane nodes.
 //!
 //! [`plan`] is the state machine that all operations share, and [`step`] performs its current step. A
-//! [`step::Procedure`] supplies what differs: [`reboot`], [`reconfigure`] and [`rotation`].
+//! [`step::Procedure`] supplies what differs: [`reboot`], [`reconfigure`], [`rotation`] and [`upgrade`].
 //!
 //! The status names a step before any of its effects, and every effect can be repeated. Whichever agent holds the rollout
 //! Lease therefore resumes from the status alone.
@@ -16,6 +16,7 @@ mod rotation;
 #[cfg(test)]
 mod simulation;
 mod step;
+mod upgrade;
 
 use keelson_api::node_operation::NodeOperationSpec;
 

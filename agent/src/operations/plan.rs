@@ -16,6 +16,8 @@ const API_TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(420);
 /// For a renewal, and for the daemons to load its certificates.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(180);
+/// For a download, or for a node to replace every daemon and to roll all of them back.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// How long the pods that a new taint evicts may take to become Ready elsewhere.
 const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(120);
 /// An operation that has stood still for this much longer than its step may take is not resumed, because no operator
@@ -188,6 +190,7 @@ fn timeout(spec: &Spec, status: &Status) -> Duration {
         .is_some_and(|node| !node.ready_replicas.is_empty());
     match status.step {
         Some(Step::Applying) if spec.r#type == OperationType::Reconfigure => CONFIGURE_TIMEOUT,
+        Some(Step::Applying) if spec.r#type == OperationType::Upgrade => UPGRADE_TIMEOUT,
         Some(Step::Applying) => RENEW_TIMEOUT,
         Some(Step::WatchingWorkloads) if displaces_pods => OBSERVATION_PERIOD + RESCHEDULE_TIMEOUT,
         Some(Step::WatchingWorkloads) => OBSERVATION_PERIOD + RECOVERY_TIMEOUT,

@@ -1,6 +1,8 @@
 //! Runs operations against a seeded model. Calls fail before or after they take effect, the agent dies between any two
 //! calls and another resumes from the stored status, nodes act late, and API servers go down.
 
+mod upgrade;
+
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,12 +11,13 @@ use anyhow::{Result, bail, ensure};
 use futures_util::FutureExt;
 use jiff::Timestamp;
 use keelson_api::node_operation::{
-    Baseline, CurrentNode, NodeOperationSpec, NodeProgress, NodeState, OperationType, Phase, Reboot,
+    Baseline, CurrentNode, NodeOperationSpec, NodeProgress, NodeState, OperationType, Phase, Reboot, Upgrade,
 };
 use keelson_host::cluster::nodes::ServerProblems;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use self::upgrade::{Installation, UpgradeModel};
 use super::Operation;
 use super::plan::{self, Outcome, Pass};
 use super::step::{self, Cluster, Fatal, ObservedNode, Procedure};
@@ -36,8 +39,9 @@ struct Host {
     reboot_request: Option<String>,
     is_released: bool,
     has_new_revision: bool,
-    /// The new revision fails on it.
+    /// The new revision or release fails on it.
     is_incompatible: bool,
+    installation: Installation,
 }
 
 struct World {
@@ -82,6 +86,7 @@ impl World {
                 host.has_new_revision = host.is_released;
                 host.down_for = downtime;
             }
+            upgrade::tick(self, index);
         }
         // A rollback begins while the node that failed may still be restarting.
         let down = self.hosts.iter().filter(|host| host.down_for > 0).count();
@@ -127,7 +132,8 @@ impl Cluster for Model<'_> {
 
     async fn server_problems(&self) -> Result<ServerProblems> {
         self.call(|world| {
-            let problem = |host: &Host| (host.down_for + host.server_down_for > 0).then(|| "down".into());
+            let is_down = |host: &Host| host.down_for + host.server_down_for > 0 || host.installation.is_announced;
+            let problem = |host: &Host| is_down(host).then(|| "down".into());
             let servers = world.hosts[..SERVERS].iter().enumerate();
             Ok(servers
                 .map(|(index, host)| (index.to_string(), problem(host)))
@@ -246,15 +252,19 @@ impl Procedure for Model<'_> {
 }
 
 /// Returns the phase in which the operation has ended.
-fn run(seed: u64) -> Phase {
+fn run(r#type: OperationType, seed: u64) -> Phase {
     let mut rng = StdRng::seed_from_u64(seed);
-    let is_reboot = rng.random_bool(0.5);
+    let is_reboot = r#type == OperationType::Reboot;
+    let is_upgrade = r#type == OperationType::Upgrade;
     let hosts = Vec::from_iter((0..NODES).map(|_| Host {
         pods: (0..rng.random_range(0..4)).map(|pod: u8| pod.to_string()).collect(),
         is_incompatible: !is_reboot && rng.random_bool(0.08),
+        installation: Installation::new(is_upgrade && rng.random_bool(0.03)),
         ..Host::default()
     }));
-    let is_harmful = hosts.iter().any(|host| host.is_incompatible);
+    let is_harmful = hosts
+        .iter()
+        .any(|host| host.is_incompatible || host.installation.refuses_release);
     let cancel_at = rng.random_bool(0.2).then(|| rng.random_range(0..150));
     let reboot = is_reboot.then(|| Reboot {
         timeout_seconds: 900,
@@ -262,12 +272,9 @@ fn run(seed: u64) -> Phase {
     });
     let mut operation = Operation {
         spec: NodeOperationSpec {
-            r#type: if is_reboot {
-                OperationType::Reboot
-            } else {
-                OperationType::Reconfigure
-            },
+            r#type,
             reboot,
+            upgrade: is_upgrade.then(Upgrade::default),
             ..NodeOperationSpec::default()
         },
         ..Operation::default()
@@ -295,10 +302,12 @@ fn run(seed: u64) -> Phase {
                 world: &world,
                 operation: &operation,
             };
-            let outcome = step::perform(&model, &model, &operation, elapsed)
-                .now_or_never()
-                .unwrap();
-            plan::advance(spec, status, outcome, elapsed, now)
+            let outcome = if is_upgrade {
+                step::perform(&model, &UpgradeModel(&model), &operation, elapsed).now_or_never()
+            } else {
+                step::perform(&model, &model, &operation, elapsed).now_or_never()
+            };
+            plan::advance(spec, status, outcome.unwrap(), elapsed, now)
         });
         is_resumed = dies;
         if dies || next.step_start_time != status.step_start_time {
@@ -318,6 +327,10 @@ fn run(seed: u64) -> Phase {
     let has_succeeded = phase == Phase::Succeeded;
     let about = format!("seed {seed}: {:?}", operation.status);
     assert!(operation.spec.cancel || has_succeeded != is_harmful, "{about}");
+    if is_upgrade {
+        upgrade::check_end(&world, phase, &about);
+        return phase;
+    }
     // A cancellation that comes during the last step is too late.
     assert_eq!(world.is_committed, has_succeeded, "{about}");
     for host in &world.hosts {
@@ -333,7 +346,14 @@ fn run(seed: u64) -> Phase {
 
 #[test]
 fn operations_keep_quorum_and_end_consistently() {
-    let phases = Vec::from_iter(testing::seeds(100).map(run));
-    let has = |phase| phases.len() < 100 || phases.contains(&phase);
-    assert!(has(Phase::Succeeded) && has(Phase::Failed) && has(Phase::Canceled));
+    for r#type in [
+        OperationType::Reboot,
+        OperationType::Reconfigure,
+        OperationType::Upgrade,
+    ] {
+        let phases = Vec::from_iter(testing::seeds(100).map(|seed| run(r#type, seed)));
+        let has = |phase| phases.len() < 100 || phases.contains(&phase);
+        assert!(has(Phase::Succeeded) && has(Phase::Canceled), "{type:?}");
+        assert!(has(Phase::Failed) || r#type == OperationType::Reboot, "{type:?}");
+    }
 }

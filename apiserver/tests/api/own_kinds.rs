@@ -22,6 +22,7 @@ async fn node_operations_are_validated() {
             json!({"apiVersion": "keelson.dev/v1", "kind": "NodeOperation", "metadata": metadata, "spec": spec}),
         )
     };
+    let upgrade = |release| json!({"type": "Upgrade", "upgrade": {"release": release}});
     for (spec, expected) in [
         (json!({}), "spec.type"),
         (json!({"type": "Explode"}), "Unsupported value"),
@@ -39,6 +40,18 @@ async fn node_operations_are_validated() {
         (
             json!({"type": "RotateCA", "skipNodes": ["a"]}),
             "skipNodes may be set only",
+        ),
+        (json!({"type": "Upgrade"}), "upgrade must be set"),
+        (upgrade(json!({})), "either url or stagedID"),
+        (upgrade(json!({"url": "https://[fd00::1]:8/a"})), "version must be set"),
+        (upgrade(json!({"url": "/tmp/a", "version": "1.2.3"})), "release.url"),
+        (
+            upgrade(json!({"url": "http://a/b?", "version": "1.2.3"})),
+            "release.url",
+        ),
+        (
+            upgrade(json!({"url": "http://a", "version": "latest"})),
+            "release.version",
         ),
     ] {
         let (code, body) = create(spec).await;

@@ -61,6 +61,9 @@ enum Command {
     Member(member::MemberArguments),
     /// Upgrade this node's binaries, restarting one daemon at a time.
     Upgrade(upgrade::UpgradeArguments),
+    /// The parts of a cluster's upgrade that `keelson apply` and keelson-agent run on a node.
+    #[command(subcommand, hide = true)]
+    UpgradeStep(upgrade::StepCommand),
     /// Serve the API on a virtual IP, held by a node with a ready API server. Run on each control plane node.
     VirtualAddress(virtual_address::VirtualAddressArguments),
     /// Manage join tokens. Run on a control plane node.
@@ -136,6 +139,7 @@ fn main() -> ExitCode {
         Command::Restore(arguments) => backup::restore(&arguments),
         Command::Member(arguments) => member::run(&arguments),
         Command::Upgrade(arguments) => upgrade::upgrade(&arguments),
+        Command::UpgradeStep(command) => upgrade::step(&command),
         Command::Join(arguments) => setup::join(arguments),
         Command::VirtualAddress(arguments) => virtual_address::virtual_address(&arguments),
         Command::Token(command) => token::token(&command),

@@ -217,7 +217,7 @@ fn resume_and_upgrade(label: &str, builds: &MarkedBuilds, suffix: &str, second_r
     if is_packaged {
         run(&hosts[1], HOLD_DPKG_LOCK);
     }
-    run(&workstation, &new);
+    assert!(run(&workstation, &new).contains("following the NodeOperation"));
     check_daemons(&hosts[0], &DAEMONS, "new", directory);
     check_daemons(&hosts[1], &DAEMONS[3..], "new", directory);
     wait_for(
@@ -297,7 +297,7 @@ fn release_d361a4c_joins_without_a_visible_token() {
 }
 
 /// Packs each build as a release, and signs it.
-const SIGN_RELEASES: &str = r#"export GNUPGHOME=$PWD/gnupg; mkdir -m 700 gnupg; trap 'gpgconf --kill gpg-agent' EXIT
+pub const SIGN_RELEASES: &str = r#"export GNUPGHOME=$PWD/gnupg; mkdir -m 700 gnupg; trap 'gpgconf --kill gpg-agent' EXIT
     gpg --batch --passphrase '' --quick-generate-key maintainer ed25519 sign never; gpg --armor --export >key.asc
     for mark in old new; do (
         mkdir $mark; cd $mark; tar -C .. -cf keelson_1_$(dpkg --print-architecture)_binaries.tar.gz $mark-programs
@@ -335,7 +335,8 @@ fn signed_release_reaches_hosts_on_another_port_and_one_in_repair_later() {
     run(&hosts[1], "systemctl stop ssh");
     assert_fails(&workstation, &upgrade, "add --skip two");
     assert_fails(&workstation, &format!("{upgrade} --skip tow"), "no such host");
-    assert!(run(&workstation, &format!("{upgrade} --skip two")).contains("verified the signature"));
+    run(&workstation, &format!("{upgrade} --skip two"));
+    assert!(run(&hosts[0], "journalctl -u keelson-upgrade").contains("verified the signature"));
     check_daemons(&hosts[1], &DAEMONS[3..], "old", "/usr/local/bin");
     run(&hosts[1], "systemctl start ssh");
     run(&hosts[0], "keelson upgrade --ssh root /keelson/new");

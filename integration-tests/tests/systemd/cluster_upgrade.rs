@@ -78,6 +78,8 @@ fn one_command_upgrades_every_node() {
     two.run([old, "join", "/root/two.tar"]);
     check_daemons(&two, &DAEMONS[3..], "old", "/usr/local/bin");
 
+    eprintln!("--- over SSH, because an agent is not running");
+    two.run(["systemctl", "stop", "keelson-config"]);
     let output = one.run([
         "/keelson/new-programs/keelson",
         "upgrade",
@@ -90,6 +92,8 @@ fn one_command_upgrades_every_node() {
     check_daemons(&one, &DAEMONS, "new", "/usr/local/bin");
     check_daemons(&two, &DAEMONS[3..], "new", "/usr/local/bin");
     two.run(["sh", "-c", "! ls -d /var/lib/keelson/new.* 2>/dev/null"]);
+
+    two.run(["systemctl", "start", "keelson-config"]);
 
     eprintln!("--- and another one gives them another authority");
     let authority = || two.run(["cat", "/etc/kubernetes/pki/ca.crt"]);

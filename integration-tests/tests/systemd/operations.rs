@@ -1,15 +1,17 @@
 //! NodeOperations while the agents are killed at every step that the test sees.
 
 use std::collections::BTreeSet;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::cluster_apply::{boot_with, two_hosts_file};
+use crate::cluster_apply::{SIGN_RELEASES, boot, boot_with, two_hosts_file};
 use crate::cluster_config::{assert_fails, examples, run, wait_for};
+use crate::cluster_upgrade::fetch_packages;
 use crate::machine::Machine;
 use crate::manual::typed;
-use crate::packages::MarkedBuilds;
+use crate::packages::{self, MarkedBuilds, check_daemons};
 use crate::reboot::serve_reboots;
-use crate::{ADDRESS, SECOND, releases};
+use crate::{ADDRESS, DAEMONS, SECOND, releases};
 
 pub const PAGE: &str = "docs/operate/node-operations.md";
 
@@ -102,6 +104,117 @@ fn operations_survive_the_death_of_the_agents() {
     assert!(run(one, "kubectl get node two").contains(" Ready "));
     assert!(run(one, "kubectl describe nodeoperation kernel-update").contains("NodeDone"));
     assert!(!hosts[1].has_shut_down());
+}
+
+/// Creates the manual's upgrade under another name, for a release of the test's web server.
+fn create_upgrade(server: &Machine, name: &str, directory: &str, version: &str) {
+    let (files, _) = examples("docs/operate/upgrade.md");
+    let file = files[0]
+        .replace("upgrade-0.4.0", name)
+        .replace(
+            "https://example.com/keelson/0.4.0",
+            &format!("http://10.0.0.1:8000/{directory}"),
+        )
+        .replace("version: 0.4.0", &format!("version: {version}"));
+    server.write("upgrade.yaml", file.as_bytes());
+    run(server, "kubectl create -f upgrade.yaml");
+}
+
+/// Waits until the only upgrade has ended with this phase or message, and deletes it.
+fn wait_for_end(server: &Machine, expected: &str) {
+    let get = "kubectl get nodeoperations --field-selector spec.type=Upgrade -o wide";
+    let deadline = Instant::now() + Duration::from_secs(600);
+    loop {
+        let state = typed(server, get).unwrap_or_default();
+        if state.contains("Failed") || state.contains("Succeeded") || Instant::now() > deadline {
+            assert!(state.contains(expected), "{state}");
+            eprintln!("{state}");
+            run(server, "kubectl delete nodeoperations --all");
+            return;
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
+}
+
+#[test]
+fn upgrade_survives_the_death_of_its_command_and_needs_no_ssh() {
+    const VERSION: &str = packages::VERSION;
+    let builds = MarkedBuilds::with_binaries(&["old", "new"]);
+    let prepare = format!(
+        "({SIGN_RELEASES}); chmod 755 .; cp /bin/busybox .; cp -rl old forged; rm forged/SHA256SUMS; (cat old/SHA256SUMS; echo) >forged/SHA256SUMS"
+    );
+    packages::host(
+        Command::new("bash")
+            .args(["-ec", &prepare])
+            .current_dir(&builds.directory),
+    );
+    fetch_packages(&builds.directory.path().join("curl"), &["curl"]);
+    let (workstation, hosts) = boot("upop", &builds, 2);
+    let [one, two] = &hosts[..] else { unreachable!() };
+    workstation.write("cluster.yaml", two_hosts_file("control-plane").as_bytes());
+    run(
+        &workstation,
+        "keelson apply -f cluster.yaml --release /keelson/old-programs",
+    );
+    wait_for(one, "kubectl get nodeagents --no-headers | grep -c True", "2");
+
+    eprintln!("--- the command, its SSH session and the agents are killed");
+    let apply = "keelson apply -f cluster.yaml --release /keelson/new-programs";
+    run(&workstation, &format!("grep -q following <(exec {apply}); kill -9 $!"));
+    for host in &hosts {
+        run(host, "systemctl kill --signal=KILL ssh; systemctl stop ssh");
+    }
+    kill_at_each_step(one, &[one, two], "Upgrade", "UpgradeNodes two Applying");
+    eprintln!("--- and so is a node's job");
+    wait_for(two, "journalctl -u keelson-upgrade", "kube-controller-manager");
+    run(two, "systemctl kill --signal=KILL keelson-upgrade");
+    wait_for_end(one, "Succeeded");
+    for host in &hosts {
+        check_daemons(host, &DAEMONS, "new", "/usr/local/bin");
+        run(host, "test ! -e /var/lib/keelson/apply/release");
+    }
+
+    eprintln!("--- a release at a URL is refused before any node changes");
+    run(
+        one,
+        "systemd-run --quiet --service-type=forking /keelson/busybox httpd -p 8000 -h /keelson",
+    );
+    for host in &hosts {
+        run(host, "dpkg --install /keelson/curl/*.deb >/dev/null");
+    }
+    let trust = "install -D /keelson/key.asc /etc/keelson/release-key.asc";
+    run(one, trust);
+    for (name, directory, version, cause) in [
+        ("forged", "forged", VERSION, "no valid signature"),
+        ("substituted", "old", "99.0.0", "not 99.0.0"),
+        ("keyless", "old", VERSION, "two: it has no /etc/keelson/release-key.asc"),
+    ] {
+        create_upgrade(one, name, directory, version);
+        wait_for_end(one, cause);
+    }
+    check_daemons(one, &DAEMONS, "new", "/usr/local/bin");
+    run(two, trust);
+
+    eprintln!("--- a node on which a daemon fails rolls itself back, and the next is not touched");
+    let obstacle = "/etc/systemd/system/kube-scheduler.service.d";
+    let refuse_old = r#"[Service]
+ExecStartPre=/bin/sh -c 'tail -c 3 /usr/local/bin/kube-scheduler | grep -q new'"#;
+    run(one, &format!("mkdir -p {obstacle}"));
+    one.write(&format!("{obstacle}/fail.conf"), refuse_old.as_bytes());
+    create_upgrade(one, "broken", "old", VERSION);
+    wait_for_end(one, "one: kube-scheduler was unhealthy after the upgrade");
+    for host in &hosts {
+        check_daemons(host, &DAEMONS[..1], "old", "/usr/local/bin");
+        check_daemons(host, &DAEMONS[1..], "new", "/usr/local/bin");
+    }
+
+    eprintln!("--- another operation completes the upgrade");
+    run(one, &format!("rm {obstacle}/fail.conf"));
+    create_upgrade(one, "repaired", "old", VERSION);
+    wait_for_end(one, "Succeeded");
+    for host in &hosts {
+        check_daemons(host, &DAEMONS, "old", "/usr/local/bin");
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! request with a field that a daemon does not know is left to a newer one, so the specs of requests deny unknown fields.
 
 pub mod cluster_configuration;
+pub mod component;
 mod conditions;
 pub mod configuration;
 mod definition;

@@ -5,7 +5,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::component::UpgradeComponent;
 use crate::definition::Definition;
+use crate::node_operation::Release;
 use crate::{Conditions, is_default};
 
 /// The condition that the node has applied the last revision of the configuration that was released to it.
@@ -72,6 +74,27 @@ pub struct NodeAction {
     #[serde(rename = "bootID", default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 253))]
     pub boot_id: String,
+    /// For `CheckRelease`, `UpgradeAPIServer` and `Upgrade`: this node's part of the operation's settings.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub upgrade: Option<NodeUpgrade>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct NodeUpgrade {
+    /// What to install.
+    pub release: Release,
+    /// The programs to replace. By default, all that the node has.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 100))]
+    pub components: Vec<UpgradeComponent>,
+    /// Do not roll back if the node comes under pressure or its pods stop being Ready.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ignore_workloads: bool,
+    /// Do not roll back for pods of these namespaces.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 1000), inner(length(max = 253)))]
+    pub ignore_namespaces: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -80,6 +103,13 @@ pub enum NodeActionType {
     Reboot,
     /// Renew the certificates if the cluster's CAs or keys have changed, or one expires soon.
     RenewCertificates,
+    /// Get a release, and check that it can be installed.
+    CheckRelease,
+    /// Begin an upgrade that `Upgrade` completes. One rollback undoes both.
+    #[serde(rename = "UpgradeAPIServer")]
+    UpgradeApiServer,
+    /// Install a release, and roll back if a daemon or a workload fails with it.
+    Upgrade,
 }
 
 /// What the agent last reported. A compromised node can write anything here.
@@ -96,6 +126,9 @@ pub struct NodeAgentStatus {
     /// Whether the package manager asks for a reboot. Absent while the agent is finding out.
     #[serde(skip_serializing_if = "is_default")]
     pub reboot_required: Option<bool>,
+    /// Whether the node is checking or installing a release. That continues if the action is removed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub upgrading: bool,
     /// The last action that the agent has finished.
     #[serde(skip_serializing_if = "is_default")]
     pub last_action: Option<ActionResult>,

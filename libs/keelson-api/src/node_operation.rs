@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::component::UpgradeComponent;
 use crate::definition::Definition;
 use crate::{Conditions, Time, is_default};
 
@@ -21,8 +22,8 @@ const MAX_NODES: usize = 5000;
 
 pub(crate) fn definition() -> Value {
     let definition = Definition {
-        description: "NodeOperation reboots nodes, rolls out a configuration or rotates the cluster's keys, one node \
-            at a time and without losing quorum. Operations run one after another, the oldest first.",
+        description: "NodeOperation reboots or upgrades nodes, rolls out a configuration or rotates the cluster's keys, \
+            one node at a time and without losing quorum. Operations run one after another, the oldest first.",
         columns: &[
             ("Type", "string", ".spec.type"),
             ("Phase", "string", ".status.phase"),
@@ -56,7 +57,11 @@ impl CustomKind for NodeOperationSpec {
         "message": "reconfigure must be set exactly if type is Reconfigure",
     },
     {"rule": "!has(self.rotateCA) || self.type == 'RotateCA'", "message": "rotateCA may be set only if type is RotateCA"},
-    {"rule": "!has(self.skipNodes) || self.type == 'Reboot'", "message": "skipNodes may be set only if type is Reboot"},
+    {"rule": "has(self.upgrade) == (self.type == 'Upgrade')", "message": "upgrade must be set exactly if type is Upgrade"},
+    {
+        "rule": "!has(self.skipNodes) || self.type == 'Reboot' || self.type == 'Upgrade'",
+        "message": "skipNodes may be set only if type is Reboot or Upgrade",
+    },
     {"rule": "self.type == oldSelf.type", "message": "type is immutable"},
     {"rule": "has(self.rotateCA) == has(oldSelf.rotateCA)", "message": "rotateCA is immutable"},
     {
@@ -76,12 +81,15 @@ pub struct NodeOperationSpec {
     /// The settings of `RotateCA`.
     #[serde(rename = "rotateCA", default, skip_serializing_if = "is_default")]
     pub rotate_ca: Option<RotateCa>,
-    /// For `Reboot`: nodes to leave out, and that may be down. Add one to go on without it.
+    /// The settings of `Upgrade`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub upgrade: Option<Upgrade>,
+    /// For `Reboot` and `Upgrade`: nodes to leave out, and that may be down. Add one to go on without it.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = MAX_NODES), inner(length(max = 253)), extend("x-kubernetes-list-type" = "set"))]
     pub skip_nodes: Vec<String>,
-    /// Stops the operation. A configuration is rolled back. A reboot that has begun continues, and a CA rotation stays
-    /// at its stage until another operation resumes it.
+    /// Stops the operation. A configuration is rolled back. A node's reboot or upgrade that has begun continues, and a
+    /// CA rotation stays at its stage until another operation resumes it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cancel: bool,
     /// The operation fails if it has not started by then. Set it in an object that Git or a backup tool may create
@@ -107,6 +115,8 @@ pub enum OperationType {
     RotateCa,
     /// Revoke the tokens that the previous service account key has signed.
     RevokeTokens,
+    /// Install a release, API servers first. A node that fails with it rolls itself back, which ends the operation.
+    Upgrade,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -167,6 +177,51 @@ pub struct RotateCa {
     pub keep_old: bool,
 }
 
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(extend("x-kubernetes-validations" = [{"rule": "self == oldSelf", "message": "upgrade is immutable"}]))]
+pub struct Upgrade {
+    /// What to install. A node refuses a release that is older than its own, or that the version skew policy forbids.
+    pub release: Release,
+    /// The names of the nodes. By default, all nodes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(min = 1, max = MAX_NODES), inner(length(max = 253)), extend("x-kubernetes-list-type" = "atomic"))]
+    pub nodes: Vec<String>,
+    /// The programs to replace. By default, all that a node has.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(min = 1, max = 100))]
+    pub components: Vec<UpgradeComponent>,
+    /// Do not roll back if a node comes under pressure or its pods stop being Ready.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ignore_workloads: bool,
+    /// Do not roll back for pods of these namespaces.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 1000), inner(length(max = 253)))]
+    pub ignore_namespaces: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(extend("x-kubernetes-validations" = [
+    {"rule": "has(self.url) != has(self.stagedID)", "message": "set either url or stagedID"},
+    {"rule": "has(self.url) == has(self.version)", "message": "version must be set exactly if url is"},
+]))]
+pub struct Release {
+    /// The version that the programs at `url` must have, such as `0.4.0`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 64), regex(pattern = r"^[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.-]+)?$"))]
+    pub version: String,
+    /// The HTTP or HTTPS URL of the release's directory, without credentials or a query. Each node downloads its archive,
+    /// and accepts it only with a signature by the key in its `/etc/keelson/release-key.asc`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 2048), regex(pattern = r"^https?://[\]\[0-9A-Za-z._~:/%+=-]+$"))]
+    pub url: String,
+    /// Identifies the files that `keelson` has copied to the nodes over SSH.
+    #[serde(rename = "stagedID", default, skip_serializing_if = "is_default")]
+    #[schemars(length(min = 1, max = 64))]
+    pub staged_id: String,
+}
+
 /// How far the operation has come. The agent of any control-plane node resumes it from here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
@@ -186,7 +241,7 @@ pub struct NodeOperationStatus {
     /// Why the operation is rolling back, or has.
     #[serde(skip_serializing_if = "is_default")]
     pub rollback_cause: String,
-    /// The stage of a rotation. Each goes through the nodes anew.
+    /// The stage of a rotation or an upgrade. Each goes through the nodes anew.
     #[serde(skip_serializing_if = "is_default")]
     pub stage: Option<Stage>,
     /// The current step, or the one at which the operation has failed.
@@ -255,6 +310,13 @@ pub enum Stage {
     Retire,
     /// Control-plane nodes stop trusting the old service account key.
     RevokeTokens,
+    /// Every node gets the release and checks it, without a change.
+    CheckRelease,
+    /// With several control-plane nodes, their API servers are upgraded.
+    #[serde(rename = "UpgradeAPIServers")]
+    UpgradeApiServers,
+    /// The remaining programs are upgraded, on control-plane nodes first.
+    UpgradeNodes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

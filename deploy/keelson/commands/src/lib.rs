@@ -13,7 +13,7 @@ pub mod init_config;
 pub mod kubectl;
 pub mod manifests;
 pub mod member;
-mod operation;
+pub mod operation;
 pub mod pki;
 mod reboot;
 pub mod reset;

@@ -54,6 +54,7 @@ pub async fn create(api: &ApiClient, command: &str, spec: NodeOperationSpec) -> 
         OperationType::Reconfigure => "reconfigure-",
         OperationType::RotateCa => "rotate-ca-",
         OperationType::RevokeTokens => "revoke-tokens-",
+        OperationType::Upgrade => "upgrade-",
     };
     let annotations = [
         (COMMAND_ANNOTATION, command.to_owned()),
@@ -130,7 +131,9 @@ pub async fn follow(
     let r#type = operation.spec.r#type;
     let progress = Progress::start();
     let print = |line: &str| match r#type {
-        OperationType::Reboot | OperationType::Reconfigure => progress.step(output::single_line(line)),
+        OperationType::Reboot | OperationType::Reconfigure | OperationType::Upgrade => {
+            progress.step(output::single_line(line))
+        }
         OperationType::RotateCa | OperationType::RevokeTokens => output::line(output::single_line(line)),
     };
     print(&format!(
@@ -199,7 +202,7 @@ fn progress_lines(r#type: OperationType, old: &NodeOperationStatus, new: &NodeOp
     let is_rotation = matches!(r#type, OperationType::RotateCa | OperationType::RevokeTokens);
     let mut lines = Vec::new();
     let has_new_stage = new.stage != old.stage;
-    if has_new_stage {
+    if has_new_stage && is_rotation {
         // A stage ends only once all its nodes are updated.
         let unseen = old.nodes.iter().filter(|node| node.state == NodeState::Pending);
         lines.extend(unseen.map(|node| format!("  {} updated", node.name)));
@@ -237,6 +240,7 @@ fn progress_lines(r#type: OperationType, old: &NodeOperationStatus, new: &NodeOp
             (OperationType::Reboot, Step::Draining) => "draining",
             (OperationType::Reboot, Step::Applying) => "rebooting",
             (OperationType::Reboot, Step::WatchingWorkloads) => "Ready; waiting for its workloads",
+            (OperationType::Upgrade, Step::Applying) if new.stage != Some(Stage::CheckRelease) => "upgrading",
             (OperationType::Reconfigure, Step::Applying) => "updating",
             (OperationType::Reconfigure, Step::WatchingWorkloads) => "watching its workloads",
             _ => return lines,
@@ -252,6 +256,9 @@ fn describe(stage: Stage) -> &'static str {
         Stage::Sign => "issuing certificates from the new CAs on every node; the old CAs are still trusted",
         Stage::Retire => "removing the old CAs from every node",
         Stage::RevokeTokens => "removing the old service account key from the control plane nodes",
+        Stage::CheckRelease => "checking the release on every node",
+        Stage::UpgradeApiServers => "upgrading the API servers",
+        Stage::UpgradeNodes => "upgrading the nodes; `journalctl -u keelson-upgrade` on each has the details",
     }
 }
 

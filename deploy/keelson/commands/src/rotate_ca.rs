@@ -76,7 +76,7 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
     let operation = block_on(operation::follow(&api, operation, assist))??;
     operation::check(&operation)?;
     match operation.status.stage.filter(|_| operation.status.has_ended()) {
-        None => {}
+        None | Some(Stage::CheckRelease | Stage::UpgradeApiServers | Stage::UpgradeNodes) => {}
         Some(Stage::RevokeTokens) => output::line("tokens signed by the old service account key are no longer valid"),
         Some(Stage::Introduce | Stage::Sign) => {
             output::line("both CAs are now trusted; run `keelson pki rotate-ca` again to retire the old one");

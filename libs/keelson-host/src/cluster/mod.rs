@@ -27,5 +27,6 @@ pub(crate) mod sealed;
 pub mod token;
 pub mod token_secrets;
 mod transport;
+pub mod upgrade_order;
 pub mod volume_backups;
 pub mod workloads;

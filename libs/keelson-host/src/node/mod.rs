@@ -32,6 +32,7 @@ pub mod services;
 pub mod token_join;
 pub mod units;
 pub mod unused_volumes;
+pub mod upgrade_job;
 
 use anyhow::Result;
 pub use host_state::{STORE_PARTS, this_node};

@@ -8,13 +8,13 @@ use std::process::Stdio;
 use anyhow::{Context, Result, bail};
 
 use super::remote::{Remote, STAGE_DIR};
-use super::ssh::quote;
-use crate::release::component::{COMPONENTS, UpgradeComponent};
 use crate::release::contents::ReleaseFiles;
 use crate::release::package::{PackageFileName, PackageFormat};
 use crate::release::platform::{self, Platform};
 use crate::release::signature::{CHECKSUMS, SIGNATURE, sha256};
 use crate::release::source::{self, KEY_FILE, Verification, VerificationFlags};
+use keelson_api::component::{COMPONENTS, UpgradeComponent};
+use keelson_host::node::upgrade_job::StagedFiles;
 
 pub struct Payload {
     platform: Platform,
@@ -138,20 +138,20 @@ impl Payload {
         )
     }
 
-    /// Uploads the release and, if the host can run it, this `keelson`. Returns the arguments for `keelson upgrade`.
-    pub(super) fn stage_upgrade(&self, remote: &Remote) -> Result<String> {
+    /// Uploads the release and, if the host can run it, this `keelson`.
+    pub fn stage_upgrade(&self, remote: &Remote) -> Result<StagedFiles> {
         let mut entries = Vec::new();
         if platform::architecture(std::env::consts::ARCH) == Some(self.platform.architecture) {
             // Unlike its path, this stays valid after the upgrade of this host has replaced the file.
             entries.push(("/proc/self/exe".into(), "keelson".to_owned()));
         }
-        let mut arguments = Vec::new();
+        let mut paths = Vec::new();
         if let Some(signed) = &self.signed {
             for (index, path) in signed.iter().enumerate() {
                 for name in [CHECKSUMS, SIGNATURE, &file_name(path)] {
                     entries.push((path.with_file_name(name), format!("{index}/{name}")));
                 }
-                arguments.push(quote(&format!("{STAGE_DIR}/{index}/{}", file_name(path))));
+                paths.push(format!("{index}/{}", file_name(path)));
             }
         } else {
             entries.extend(
@@ -159,13 +159,13 @@ impl Payload {
                     .iter()
                     .map(|file| (file.clone(), format!("new/{}", file_name(file)))),
             );
-            arguments.push(format!("{STAGE_DIR}/new"));
-        }
-        if self.verification == Verification::Disabled {
-            arguments.push("--no-verify".into());
+            paths.push("new".into());
         }
         upload(remote, &entries, "./keelson --version || rm -f keelson")?;
-        Ok(arguments.join(" "))
+        Ok(StagedFiles {
+            paths,
+            no_verify: self.verification == Verification::Disabled,
+        })
     }
 }
 

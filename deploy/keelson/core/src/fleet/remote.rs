@@ -10,14 +10,13 @@ use serde::de::DeserializeOwned;
 
 use super::facts::{CA_FILE, HostFacts, PROBE_SCRIPT};
 use super::ssh::SshTarget;
-use crate::release::component::COMPONENTS;
+use keelson_api::component::COMPONENTS;
 use keelson_host::cluster::nodes::ClusterNode;
 use keelson_host::cluster::workloads::WorkloadsFlag;
 use keelson_host::config::{ClusterConfig, Host, SshSettings};
 use keelson_host::node;
+pub use keelson_host::node::upgrade_job::STAGE_DIR;
 
-/// Where a release is uploaded. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
-pub const STAGE_DIR: &str = "/var/lib/keelson/apply/release";
 /// Names the step that has begun but not finished.
 const STEP_FILE: &str = "/var/lib/keelson/apply/step";
 /// A command outlives an interrupted connection, so the next one waits for it. sudo may drop `/usr/local/bin`.
@@ -59,20 +58,20 @@ impl Remote {
         Ok((remote, facts))
     }
 
-    pub fn is_this_host(&self) -> bool {
-        self.target.is_none()
+    pub fn this_host(name: &str, control_plane: bool) -> Self {
+        Self {
+            name: name.to_owned(),
+            control_plane,
+            target: None,
+        }
     }
 
     /// Like [`Self::for_node`], also on a workstation, but without checking the host.
     pub fn with_config(node: &ClusterNode, user: Option<&str>, config: &ClusterConfig) -> Result<Self> {
-        let remote = |target| Self {
-            name: node.name.clone(),
-            control_plane: node.control_plane,
-            target,
-        };
+        let this_host = Self::this_host(&node.name, node.control_plane);
         // First, because this host may have no ssh.
-        if node::this_node().is_some_and(|own| own.name == node.name && own.address == node.address) {
-            return Ok(remote(None));
+        if node.is_this_host() {
+            return Ok(this_host);
         }
         let with_user = |settings: &SshSettings| SshSettings {
             user: user.map(String::from).or(config.ssh.user.clone()),
@@ -81,7 +80,10 @@ impl Remote {
         let configured = SshTarget::new(node.address, config.host(&node.name), &with_user(&config.ssh))?;
         let direct = SshTarget::new(node.address, None, &with_user(&SshSettings::default()))?;
         let is_direct = configured != direct && !configured.is_reachable() && direct.is_reachable();
-        Ok(remote(Some(if is_direct { direct } else { configured })))
+        Ok(Self {
+            target: Some(if is_direct { direct } else { configured }),
+            ..this_host
+        })
     }
 
     fn spawn(&self, script: &str, stdout: Stdio) -> Result<Child> {
@@ -98,7 +100,7 @@ impl Remote {
     }
 
     /// Runs `work` while a command on the host waits in [`stay_until_released`]. `work` can ask whether it still does.
-    pub fn while_holding(&self, command: &str, work: impl FnOnce(&dyn Fn() -> bool) -> Result<()>) -> Result<()> {
+    pub fn while_holding<T>(&self, command: &str, work: impl FnOnce(&dyn Fn() -> bool) -> Result<T>) -> Result<T> {
         let mut child = self.spawn(&format!("exec {command} 9>&-"), Stdio::piped())?;
         let (mut stdin, stdout) = child.stdin.take().zip(child.stdout.take()).context("cannot run ssh")?;
         if !BufReader::new(stdout)
@@ -177,6 +179,11 @@ impl Remote {
             .map(drop)
     }
 
+    /// Like [`Self::show`], for a command that waits for other scripts on the host.
+    pub fn show_unlocked(&self, command: &str, input: &str) -> Result<()> {
+        self.show(&format!("exec {command} 9>&-"), input)
+    }
+
     /// Like [`Self::run`], without what a login script prints first.
     pub fn output(&self, command: &str, input: &str) -> Result<String> {
         let output = self.run(&format!("printf '\\0'; {command}"), input)?;
@@ -228,10 +235,13 @@ pub fn advise_skip(error: &anyhow::Error, host: &str) -> anyhow::Error {
 }
 
 /// Wraps a script so that it runs the uploaded programs, and a later probe sees whether it has finished.
+pub fn marked_step(name: &str, script: &str) -> String {
+    format!("mkdir -p {STAGE_DIR}; echo {name} >{STEP_FILE}; PATH={STAGE_DIR}:$PATH\n{script}\nrm -f {STEP_FILE}")
+}
+
+/// A [`marked_step`] that deletes the uploaded programs when it has finished.
 pub fn resumable_step(name: &str, script: &str) -> String {
-    format!(
-        "mkdir -p {STAGE_DIR}; echo {name} >{STEP_FILE}; PATH={STAGE_DIR}:$PATH\n{script}\nrm -r $(dirname {STEP_FILE})"
-    )
+    format!("{}\nrm -r $(dirname {STEP_FILE})", marked_step(name, script))
 }
 
 /// The host's side of [`Remote::while_holding`]. Returns when standard input ends or its heartbeats stop.

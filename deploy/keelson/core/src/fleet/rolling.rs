@@ -1,4 +1,5 @@
-//! Upgrades hosts one at a time, in the order of the version skew policy.
+//! Upgrades hosts one at a time over SSH, where a NodeOperation cannot: a node's agent is of release 0.3.0 or earlier, or
+//! is not running.
 
 use std::time::Duration;
 
@@ -6,43 +7,50 @@ use anyhow::{Context, Result};
 
 use super::payload::Payload;
 use super::remote::{Remote, STAGE_DIR, resumable_step};
-use crate::release::component::UpgradeComponent;
+use super::ssh::quote;
+use keelson_api::component::UpgradeComponent;
 use keelson_host::cluster::lease::HELD_VARIABLE;
+use keelson_host::cluster::upgrade_order::{components_on, has_api_server_pass};
 use keelson_host::cluster::workloads::WorkloadsFlag;
+use keelson_host::node::upgrade_job::StagedFiles;
 use keelson_host::system::output;
 use keelson_host::system::retry::retry_for;
 
 /// How long the API servers may be unready after a host's upgrade, as during a leader election.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Each pass as the index of its host and its components, where none means all. With several API servers, all of them
-/// go first, because no component may be newer than any API server.
+/// Each pass as the index of its host and its components, where none means all.
 fn upgrade_order(hosts: &[&Remote], wanted: &[UpgradeComponent]) -> Vec<(usize, Vec<UpgradeComponent>)> {
     let (servers, workers): (Vec<_>, Vec<_>) = (0..hosts.len()).partition(|index| hosts[*index].control_plane);
     let mut order = Vec::new();
-    if servers.len() > 1 && (wanted.is_empty() || wanted.contains(&UpgradeComponent::KubeApiserver)) {
+    if has_api_server_pass(servers.len(), wanted) {
         order.extend(
             servers
                 .iter()
                 .map(|index| (*index, vec![UpgradeComponent::KubeApiserver])),
         );
     }
-    order.extend(servers.iter().map(|index| (*index, wanted.to_vec())));
-    let on_workers = Vec::from_iter(
-        wanted
-            .iter()
-            .copied()
-            .filter(|component| *component >= UpgradeComponent::Kubelet),
-    );
-    if has_any(false, wanted) {
-        order.extend(workers.iter().map(|index| (*index, on_workers.clone())));
-    }
+    let pass = |index: usize| Some((index, components_on(hosts[index].control_plane, wanted)?));
+    order.extend(servers.into_iter().chain(workers).filter_map(pass));
     order
 }
 
-/// Whether a host runs any of these components.
-pub fn has_any(is_control_plane: bool, wanted: &[UpgradeComponent]) -> bool {
-    is_control_plane || wanted.is_empty() || wanted.iter().any(|component| *component >= UpgradeComponent::Kubelet)
+/// The `keelson upgrade` of one pass, for a caller that holds the rollout Lease. The node's agent runs it too.
+pub fn upgrade_command(
+    remote: &Remote,
+    files: &StagedFiles,
+    components: &[UpgradeComponent],
+    workloads: &WorkloadsFlag,
+) -> Result<String> {
+    let keelson = format!("PATH={STAGE_DIR}:$PATH keelson upgrade");
+    let mut command = format!("{HELD_VARIABLE}=1 {keelson}");
+    command.extend(files.paths.iter().map(|path| format!(" {STAGE_DIR}/{}", quote(path))));
+    if files.no_verify {
+        command += " --no-verify";
+    }
+    command += &remote.workload_arguments(&keelson, workloads)?;
+    command.extend(components.iter().map(|component| format!(" --component {component}")));
+    Ok(command)
 }
 
 /// `precondition` is called before each pass, once this `keelson` is in the host's [`STAGE_DIR`].
@@ -61,9 +69,7 @@ pub fn upgrade(
         let (remote, payload) = hosts[*index];
         output::line(format_args!("--- {}", remote.name));
         let run_pass = || {
-            let mut command = format!("{HELD_VARIABLE}=1 keelson upgrade {}", payload.stage_upgrade(remote)?);
-            command += &remote.workload_arguments(&format!("PATH={STAGE_DIR}:$PATH keelson upgrade"), workloads)?;
-            command.extend(components.iter().map(|component| format!(" --component {component}")));
+            let mut command = upgrade_command(remote, &payload.stage_upgrade(remote)?, components, workloads)?;
             if order[position + 1..].iter().any(|(later, _)| later == index) {
                 command += " --first-pass";
             }

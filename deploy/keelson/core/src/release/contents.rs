@@ -10,9 +10,9 @@ use anyhow::{Context, Result, bail, ensure};
 use semver::Version;
 use tempfile::TempDir;
 
-use super::component::{COMPONENTS, UpgradeComponent};
 use super::package::{PackageFileName, PackageFormat};
 use super::platform::Platform;
+use keelson_api::component::{COMPONENTS, UpgradeComponent};
 use keelson_host::system::host;
 
 /// The metapackages that depend on everything a node needs.

@@ -1,6 +1,5 @@
 //! Releases: fetching, verifying and unpacking them, and the package managers that install them.
 
-pub mod component;
 pub mod contents;
 pub(crate) mod dpkg;
 pub mod package;

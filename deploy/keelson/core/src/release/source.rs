@@ -9,7 +9,7 @@ use super::platform::Platform;
 use super::signature::{self, CHECKSUMS, Checksums, SIGNATURE};
 use keelson_host::system::{host, output};
 
-pub(crate) const KEY_FILE: &str = "/etc/keelson/release-key.asc";
+pub const KEY_FILE: &str = "/etc/keelson/release-key.asc";
 const FILE_EXTENSIONS: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".deb", ".rpm"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub fn fetch(
     sources.iter().map(fetch).collect()
 }
 
-pub(crate) fn is_url(source: &str) -> bool {
+pub fn is_url(source: &str) -> bool {
     source.starts_with("https://") || source.starts_with("http://")
 }
 

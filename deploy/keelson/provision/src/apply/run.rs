@@ -20,6 +20,8 @@ use keelson_host::system::output::{self, Progress};
 use keelson_host::system::retry::retry_for;
 use serde_json::Value;
 
+use crate::upgrade::cluster;
+
 use super::ApplyArguments;
 use super::plan::{self, Action, HostPlan, WantedRelease};
 
@@ -36,6 +38,9 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
     }
     let selected = arguments.skip.filter(&config.hosts, |host| &host.name)?;
     let remotes = in_parallel(&selected, |host| Remote::for_host(host, &config.ssh))?;
+    if arguments.release.is_some() && !arguments.dry_run {
+        follow_unfinished_upgrade(&remotes)?;
+    }
     let facts = in_parallel(&remotes, |remote| remote.probe(arguments.release.is_some()))?;
     let platforms = facts.iter().map(HostFacts::platform).collect::<Result<Vec<_>>>()?;
     let work = tempfile::tempdir().context("cannot create a temporary directory")?;
@@ -84,6 +89,7 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
         yaml: file::to_yaml(&config)?,
         config: &config,
         leader: &remotes[plan.leader],
+        has_agents: facts.iter().all(|facts| facts.has_agent || !facts.is_member()),
         hosts,
         arguments,
         progress,
@@ -120,6 +126,18 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
     run.wait_until_ready()
 }
 
+/// Before the hosts are inspected, because it is still changing them.
+fn follow_unfinished_upgrade(remotes: &[Remote]) -> Result<()> {
+    let mut servers = remotes.iter().filter(|remote| remote.control_plane);
+    let server = servers.find(|server| has_upgrade_steps(server));
+    server.map_or(Ok(()), |server| server.show_unlocked("keelson upgrade-step follow", ""))
+}
+
+/// False up to release 0.3.0.
+fn has_upgrade_steps(server: &Remote) -> bool {
+    server.run("keelson upgrade-step --help", "").is_ok()
+}
+
 /// Empty without `--release`.
 fn named_release(
     arguments: &ApplyArguments,
@@ -146,6 +164,8 @@ struct Run<'a> {
     /// The configuration with the files that it names.
     yaml: String,
     leader: &'a Remote,
+    /// Whether keelson-agent runs on every host that is a node.
+    has_agents: bool,
     /// Control plane hosts first.
     hosts: Vec<Target<'a>>,
     arguments: &'a ApplyArguments,
@@ -252,16 +272,7 @@ impl Run<'_> {
 
     fn execute(&self, summary: &ClusterSummary, remove: &[String]) -> Result<()> {
         in_parallel(&self.hosts, |target| self.prepare(target))?;
-        // Releases up to 0.2.0 neither take nor respect the Lease.
-        if self.with(Action::Upgrade).next().is_some() && self.leader.run("keelson config hold --help", "").is_ok() {
-            let holder = ssh::quote(&format!("`keelson apply` of {}", lease::operator()));
-            self.leader
-                .while_holding(&format!("keelson config hold {holder}"), |has_lease| {
-                    self.upgrade(has_lease)
-                })?;
-        } else {
-            self.upgrade(&|| true)?;
-        }
+        self.upgrade()?;
         for target in self.with(Action::Init) {
             let script = format!(
                 "keelson init --config - --name {} --address {} --without-tokens",
@@ -317,12 +328,39 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn upgrade(&self, has_lease: &dyn Fn() -> bool) -> Result<()> {
+    fn upgrade(&self) -> Result<()> {
         let hosts = Vec::from_iter(
             self.with(Action::Upgrade)
                 .filter_map(|target| Some((target.remote, target.payload?))),
         );
-        rolling::upgrade(&hosts, &[], &self.arguments.workloads, &|server| {
+        if hosts.is_empty() {
+            return Ok(());
+        }
+        let names = Vec::from_iter(hosts.iter().map(|(remote, _)| remote.name.as_str()));
+        let can_start = format!("keelson upgrade-step can-start {}", names.join(" "));
+        if self.has_agents && has_upgrade_steps(self.leader) && self.leader.query::<bool>(&can_start, "")? {
+            let ApplyArguments { workloads, skip, .. } = self.arguments;
+            let spec = self.with_lease(|_| cluster::stage(&hosts, &[], workloads, skip))?;
+            return self
+                .leader
+                .show_unlocked("keelson upgrade-step start", &serde_json::to_string(&spec)?);
+        }
+        self.with_lease(|has_lease| self.upgrade_over_ssh(&hosts, has_lease))
+    }
+
+    /// `work` can ask whether the leader still holds the rollout Lease for it.
+    fn with_lease<T>(&self, work: impl FnOnce(&dyn Fn() -> bool) -> Result<T>) -> Result<T> {
+        // Releases up to 0.2.0 neither take nor respect the Lease.
+        if self.leader.run("keelson config hold --help", "").is_err() {
+            return work(&|| true);
+        }
+        let holder = ssh::quote(&format!("`keelson apply` of {}", lease::operator()));
+        self.leader
+            .while_holding(&format!("keelson config hold {holder}"), work)
+    }
+
+    fn upgrade_over_ssh(&self, hosts: &[(&Remote, &Payload)], has_lease: &dyn Fn() -> bool) -> Result<()> {
+        rolling::upgrade(hosts, &[], &self.arguments.workloads, &|server| {
             ensure!(
                 has_lease(),
                 "lost the rollout Lease, or the connection to {}",
@@ -337,7 +375,7 @@ impl Run<'_> {
                 _ => nodes::check_quorum(&summary.servers, &self.arguments.skip.names),
             }
         })?;
-        in_parallel(&hosts, |(remote, _)| remote.run("keelson config enable", "")).map(drop)
+        in_parallel(hosts, |(remote, _)| remote.run("keelson config enable", "")).map(drop)
     }
 
     /// Shows what the command has to say besides its progress, such as preflight and firewall warnings.

@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
+use keelson_api::component::UpgradeComponent;
 use keelson_core::fleet::facts::{HostFacts, PROBE_SCRIPT};
 use keelson_core::fleet::remote::{Remote, advise_skip};
 use keelson_core::fleet::{SkipFlag, in_parallel, payload, rolling};
-use keelson_core::release::component::UpgradeComponent;
 use keelson_core::release::contents::{self, ReleaseBinary, UpgradeRelease};
+use keelson_core::release::platform::Platform;
 use keelson_core::release::source::{self, Verification, VerificationFlags};
 use keelson_host::cluster::lease::RolloutLease;
 use keelson_host::cluster::nodes;
+use keelson_host::cluster::upgrade_order::components_on;
 use keelson_host::cluster::workloads::{Baseline, OBSERVATION_PERIOD, WorkloadsFlag, check_baseline, take_baseline};
 use keelson_host::node::bundle::NodeDescription;
 use keelson_host::node::files::{read_file, write_file};
@@ -26,10 +28,10 @@ use keelson_host::system::{host, output};
 use super::installed::{self, InstalledComponent, UnitStatus};
 use super::plan::{self, InstalledVersion, UpgradeInputs, UpgradePlan};
 use super::rollback::{self, RollbackStore};
-use super::{files, health, run};
+use super::{cluster, files, health, job, run};
 
 /// The working directory of an upgrade. Unlike `/tmp` on some hosts, it is not mounted `noexec`.
-const WORK_DIR: &str = "/var/lib/keelson";
+pub(super) const WORK_DIR: &str = "/var/lib/keelson";
 /// The node's workloads before an upgrade whose effect on them is not checked yet. A reboot makes it meaningless.
 const BASELINE_FILE: &str = "/run/keelson-upgrade-baseline.json";
 
@@ -43,7 +45,7 @@ pub struct UpgradeArguments {
     /// Upgrade only this component. Can be repeated.
     #[arg(long = "component", value_enum, value_name = "NAME")]
     components: Vec<UpgradeComponent>,
-    /// Upgrade all nodes, one at a time, over SSH as this user. Run on a control plane node.
+    /// Upgrade all nodes, one at a time, and copy the release to them over SSH as this user. Run on a control plane node.
     #[arg(long, value_name = "USER", conflicts_with_all = ["back", "print_unit"])]
     ssh: Option<String>,
     #[command(flatten)]
@@ -55,9 +57,12 @@ pub struct UpgradeArguments {
     /// Roll back the last upgrade.
     #[arg(long, conflicts_with_all = ["paths", "key", "no_verify"])]
     back: bool,
-    /// A second run completes this upgrade, and a rollback undoes both. Used by an upgrade over SSH.
+    /// A second run completes this upgrade, and a rollback undoes both. Used by the upgrade of a cluster.
     #[arg(long, hide = true)]
     first_pass: bool,
+    /// Fail if this node would refuse the release, and change nothing. Used by the upgrade of a cluster.
+    #[arg(long, hide = true, conflicts_with_all = ["ssh", "back"])]
+    check: bool,
     /// Print a daemon's systemd unit. Used by an older `keelson` during an upgrade.
     #[arg(long, hide = true, value_name = "NAME", conflicts_with_all = ["paths", "back"])]
     print_unit: Option<String>,
@@ -66,6 +71,28 @@ pub struct UpgradeArguments {
 impl UpgradeArguments {
     fn verification(&self) -> Verification {
         self.verification.or(Verification::configured())
+    }
+}
+
+/// `keelson apply` of other releases calls these, so they must stay compatible.
+#[derive(clap::Subcommand)]
+pub enum StepCommand {
+    /// Follow an upgrade that is in progress until it ends.
+    Follow,
+    /// Print whether a NodeOperation can upgrade these nodes.
+    CanStart { nodes: Vec<String> },
+    /// Create the NodeOperation whose spec is on standard input, and follow it.
+    Start,
+    /// Carry out the request that this node's agent has saved.
+    Job,
+}
+
+pub fn step(command: &StepCommand) -> Result<()> {
+    match command {
+        StepCommand::Follow => cluster::follow_unfinished(),
+        StepCommand::CanStart { nodes } => cluster::can_start(nodes).map(output::line),
+        StepCommand::Start => cluster::start("apply", serde_json::from_reader(std::io::stdin())?),
+        StepCommand::Job => job::run(),
     }
 }
 
@@ -99,18 +126,24 @@ pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
 
 fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
     const UNCHANGED: &str = "no node was changed";
+    cluster::follow_unfinished()?;
     // Unlike the kubelet, kube-proxy may read all nodes.
     let api = node::client_as("kube-proxy")?;
     let nodes = block_on(nodes::list(&api))??;
     let mut selected = arguments.skip.filter(&nodes, |node| &node.name)?;
-    selected.retain(|node| rolling::has_any(node.control_plane, &arguments.components));
+    selected.retain(|node| components_on(node.control_plane, &arguments.components).is_some());
     let hosts = in_parallel(&selected, |node| {
         let (remote, facts) = Remote::for_node(node, user).map_err(|error| advise_skip(&error, &node.name))?;
-        Ok((remote, facts.platform()?))
+        Ok((remote, facts))
     })
     .context(UNCHANGED)?;
-    let (remotes, platforms): (Vec<_>, Vec<_>) = hosts.into_iter().unzip();
+    let (remotes, facts): (Vec<_>, Vec<_>) = hosts.into_iter().unzip();
     let remotes = Vec::from_iter(&remotes);
+    let platforms = facts
+        .iter()
+        .map(HostFacts::platform)
+        .collect::<Result<Vec<_>>>()
+        .context(UNCHANGED)?;
     let work = contents::unpack_directory(Path::new(WORK_DIR))?;
     let payloads =
         payload::prepare(&arguments.paths, &platforms, &arguments.verification(), work.path()).context(UNCHANGED)?;
@@ -126,6 +159,12 @@ fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
     } else {
         Some(RolloutLease::acquire(&list.api()?, "upgrade")?)
     };
+    let names = Vec::from_iter(selected.iter().map(|node| node.name.clone()));
+    if lease.is_some() && facts.iter().all(|facts| facts.has_agent) && cluster::can_start(&names)? {
+        let spec = cluster::stage(&hosts, &arguments.components, &arguments.workloads, &arguments.skip);
+        drop((lease, work));
+        return cluster::start("upgrade", spec.context(UNCHANGED)?);
+    }
     rolling::upgrade(&hosts, &arguments.components, &arguments.workloads, &|host| {
         lease.as_ref().map_or(Ok(()), RolloutLease::check)?;
         if !host.control_plane {
@@ -133,6 +172,10 @@ fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
         }
         nodes::check_quorum(&block_on(nodes::server_problems(&api, &nodes))?, &arguments.skip.names)
     })
+}
+
+pub(super) fn own_platform() -> Result<Platform> {
+    HostFacts::parse(&host::run("sh", &["-c", PROBE_SCRIPT])?).platform()
 }
 
 fn lock() -> Result<File> {
@@ -152,7 +195,7 @@ fn upgrade_this_node(
     arguments: &UpgradeArguments,
 ) -> Result<()> {
     let work = contents::unpack_directory(Path::new(WORK_DIR))?;
-    let platform = HostFacts::parse(&host::run("sh", &["-c", PROBE_SCRIPT])?).platform()?;
+    let platform = own_platform()?;
     let paths = source::fetch(&arguments.paths, platform, &arguments.verification(), work.path())?;
     let release = UpgradeRelease::read(&paths, platform, work.path())?;
     for (component, program) in &release.programs {
@@ -171,6 +214,9 @@ fn upgrade_this_node(
         servers: block_on(health::other_servers(node))?.context("the cluster must be reachable to start an upgrade")?,
     };
     let UpgradePlan { steps, waiting } = plan::plan(&situation, &arguments.components)?;
+    if arguments.check {
+        return Ok(());
+    }
     for (component, server) in &waiting {
         output::line(format_args!(
             "skipping {component} until the API server at {server} is upgraded; run this command again afterwards"

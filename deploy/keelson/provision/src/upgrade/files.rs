@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use keelson_core::release::component::UpgradeComponent;
+use keelson_api::component::UpgradeComponent;
 
 /// Where `keelson` installs a daemon's unit if no package provides one.
 pub fn unit_path(component: UpgradeComponent) -> PathBuf {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use jiff::Timestamp;
-use keelson_core::release::component::UpgradeComponent;
+use keelson_api::component::UpgradeComponent;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::nodes;
 use keelson_host::node;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use keelson_core::release::component::{COMPONENTS, UpgradeComponent};
+use keelson_api::component::{COMPONENTS, UpgradeComponent};
 use keelson_core::release::package::PackageFormat;
 use keelson_host::node::gateway;
 use keelson_host::system::unit_properties;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
-use keelson_core::release::component::{COMPONENTS, UpgradeComponent};
+use keelson_api::component::{COMPONENTS, UpgradeComponent};
 use semver::Version;
 
 /// The installed state of a component.

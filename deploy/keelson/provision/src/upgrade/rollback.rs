@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use keelson_core::release::component::{COMPONENTS, UpgradeComponent};
+use keelson_api::component::{COMPONENTS, UpgradeComponent};
 use keelson_core::release::contents::{ReleaseBinary, unpack_directory};
 use keelson_core::release::package::PackageFormat;
 use keelson_host::cluster::config_sealed::SealedKeys;

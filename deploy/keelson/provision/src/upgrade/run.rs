@@ -1,7 +1,7 @@
 //! Executes an upgrade plan one component at a time, and rolls everything back at the first unhealthy one.
 
 use anyhow::{Result, anyhow};
-use keelson_core::release::component::UpgradeComponent;
+use keelson_api::component::UpgradeComponent;
 use keelson_host::system::output;
 
 /// The operations that an upgrade performs on a node.
