@@ -93,25 +93,24 @@ pub struct VolumeBackupStatus {
 #[serde(rename_all = "camelCase")]
 pub struct StoredBackup {
     /// The restic repository, as `NAMESPACE/NAME/UID` of the claim that was backed up.
-    #[schemars(length(max = 768), regex(pattern = "^[^/]+/[^/]+/[^/]+$"))]
     pub repository: String,
     /// The ID of the restic snapshot.
-    #[schemars(length(max = 64), regex(pattern = "^[0-9a-f]{8,}$"))]
     pub id: String,
     /// The instant whose data the backup has.
     pub time: Time,
     /// The space that the volume's files took on disk.
     pub size_bytes: u64,
-    /// The volume's capacity.
+    /// The capacity that the volume had.
     pub capacity_bytes: u64,
-    /// The volume's mode.
+    /// The mode that the volume had.
     pub volume_mode: VolumeMode,
-    /// The volume's StorageClass.
-    #[schemars(length(max = 253))]
+    /// The StorageClass that the volume had.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub storage_class_name: String,
-    /// The volume's access mode.
-    #[schemars(length(max = 63))]
-    pub access_mode: String,
+    /// The access modes that the volume had.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-kubernetes-list-type" = "atomic"))]
+    pub access_modes: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

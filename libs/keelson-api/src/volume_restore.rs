@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::definition::Definition;
-use crate::volume_backup::StoredBackup;
+use crate::volume_backup::{StoredBackup, VolumeMode};
 use crate::volume_operation::{Summary, VolumeOperation};
 use crate::{Time, is_default};
 
@@ -112,7 +112,62 @@ pub struct RestoreSource {
     /// Any backup, as in the field `source` of `keelson volume backups CLAIM -o json`. It can be of another or a deleted
     /// namespace, so it requires the permission to get the Secret `kube-system/keelson-volume-backups`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub backup: Option<StoredBackup>,
+    pub backup: Option<BackupSource>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct BackupSource {
+    /// The restic repository, as `NAMESPACE/NAME/UID` of the claim that was backed up.
+    #[schemars(length(max = 768), regex(pattern = "^[^/]+/[^/]+/[^/]+$"))]
+    pub repository: String,
+    /// The ID of the restic snapshot.
+    #[schemars(length(max = 64), regex(pattern = "^[0-9a-f]{8,}$"))]
+    pub id: String,
+    /// The instant whose data the backup has.
+    pub time: Time,
+    /// The space that the files need on the node's disk.
+    pub size_bytes: u64,
+    /// The capacity of a new claim. An existing one must have at least as much.
+    pub capacity_bytes: u64,
+    /// Whether the backup is of a directory or of a device. An existing claim must have the same mode.
+    pub volume_mode: VolumeMode,
+    /// The StorageClass of a new claim.
+    #[schemars(length(max = 253))]
+    pub storage_class_name: String,
+    /// The access modes of a new claim.
+    #[schemars(length(min = 1, max = 4), inner(length(max = 63)), extend("x-kubernetes-list-type" = "atomic"))]
+    pub access_modes: Vec<String>,
+}
+
+impl From<StoredBackup> for BackupSource {
+    fn from(backup: StoredBackup) -> Self {
+        Self {
+            repository: backup.repository,
+            id: backup.id,
+            time: backup.time,
+            size_bytes: backup.size_bytes,
+            capacity_bytes: backup.capacity_bytes,
+            volume_mode: backup.volume_mode,
+            storage_class_name: backup.storage_class_name,
+            access_modes: backup.access_modes,
+        }
+    }
+}
+
+impl From<BackupSource> for StoredBackup {
+    fn from(source: BackupSource) -> Self {
+        Self {
+            repository: source.repository,
+            id: source.id,
+            time: source.time,
+            size_bytes: source.size_bytes,
+            capacity_bytes: source.capacity_bytes,
+            volume_mode: source.volume_mode,
+            storage_class_name: source.storage_class_name,
+            access_modes: source.access_modes,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -120,7 +120,7 @@ fn stored_backup(volume: &PersistentVolume, report: &BackupStatus) -> Option<Sto
         capacity_bytes: capacity.as_i64().unsigned_abs(),
         volume_mode: VolumeMode::new(copy::volume_mode(volume) == "Block"),
         storage_class_name: spec.storage_class_name.clone().unwrap_or_default(),
-        access_mode: spec.access_modes.as_ref()?.first()?.clone(),
+        access_modes: spec.access_modes.clone()?,
     })
 }
 

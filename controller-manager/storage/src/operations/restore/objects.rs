@@ -72,7 +72,7 @@ pub(super) fn new_claim(name: &ObjectKey, backup: &StoredBackup, volume_name: &s
             ..ObjectMeta::default()
         },
         spec: Some(PersistentVolumeClaimSpec {
-            access_modes: Some(vec![backup.access_mode.clone()]),
+            access_modes: Some(backup.access_modes.clone()),
             resources: Some(VolumeResourceRequirements {
                 requests: Some([("storage".to_owned(), Quantity(quantity(backup.capacity_bytes)))].into()),
                 limits: None,

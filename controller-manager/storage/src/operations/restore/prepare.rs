@@ -41,11 +41,11 @@ pub(super) fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> 
     }
     let next = observed
         .backup()
-        .and_then(|backup| Ok((observed.next_write(backup)?, backup)));
+        .and_then(|backup| Ok((observed.next_write(&backup)?, backup)));
     let state = match next {
         Ok((next, backup)) => {
             status.step = Some(RestoreStep::Preparing);
-            status.backup = Some(backup.clone());
+            status.backup = Some(backup);
             status.request_id = next.request_id;
             status.volume_name = next.volume;
             status.node_name = next.node;
@@ -60,11 +60,12 @@ pub(super) fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> 
 }
 
 impl ObservedRestore<'_> {
-    fn backup(&self) -> Result<&StoredBackup> {
+    fn backup(&self) -> Result<StoredBackup> {
         let source = &self.object.spec.source;
         // The spec first, because only it was authorized for other namespaces.
-        let known = source.backup.as_ref().or(self.object.status.backup.as_ref());
-        known.or(self.named_backup.as_ref()).with_context(|| {
+        let given = source.backup.clone().map(StoredBackup::from);
+        let known = self.object.status.backup.as_ref().or(self.named_backup.as_ref());
+        given.or_else(|| known.cloned()).with_context(|| {
             let name = source.volume_backup_name.as_deref().unwrap_or_default();
             format!("the VolumeBackup {name} does not exist, or has not succeeded")
         })

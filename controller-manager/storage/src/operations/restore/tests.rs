@@ -21,7 +21,7 @@ struct Model {
 fn backup() -> Value {
     json!({
         "repository": "shop/data/1", "id": "abcdef01", "time": TIME, "sizeBytes": 1, "capacityBytes": 2048,
-        "volumeMode": "Filesystem", "storageClassName": "standard", "accessMode": "ReadWriteOnce",
+        "volumeMode": "Filesystem", "storageClassName": "standard", "accessModes": ["ReadWriteOnce"],
     })
 }
 

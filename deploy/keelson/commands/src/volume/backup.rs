@@ -4,6 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use keelson_api::volume_backup::{VolumeBackupSpec, VolumeBackupStatus};
 use keelson_api::volume_operation::NODE_ERROR;
+use keelson_api::volume_restore::BackupSource;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::volume_backups;
 use keelson_host::system::{block_on, output, report};
@@ -119,7 +120,7 @@ fn list_points(repositories: &Repositories, volumes: &[LocalVolume], claim: &Cla
                 "bytes": point.volume.used_bytes,
                 "repository": repositories.url(&point.repository),
                 "isOfDeletedClaim": is_of_deleted_claim,
-                "source": {"backup": point.stored()},
+                "source": {"backup": BackupSource::from(point.stored())},
             });
             report::push("backups", entry);
             continue;

@@ -40,7 +40,7 @@ impl RestorePoint {
             capacity_bytes: self.volume.capacity_bytes,
             volume_mode: VolumeMode::new(self.volume.is_block),
             storage_class_name: self.volume.class.clone(),
-            access_mode: self.volume.access_mode.clone(),
+            access_modes: vec![self.volume.access_mode.clone()],
         }
     }
 }

@@ -147,7 +147,7 @@ impl Restore {
             claim_name: self.claim().name,
             source: RestoreSource {
                 volume_backup_name: None,
-                backup: Some(self.point.stored()),
+                backup: Some(self.point.stored().into()),
             },
             node_name: Some(self.node.clone()),
             overwrite,
