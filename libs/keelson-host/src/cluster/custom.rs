@@ -6,7 +6,8 @@ use api::meta::ObjectMeta;
 use client::{CustomObject, TypedObject};
 use serde_json::Value;
 
-use super::api::{ApiClient, is_not_found, percent_encode};
+use super::api::{ApiClient, is_not_found, percent_encode, status_code};
+use super::config_store::random_hex;
 
 fn collection<K: CustomKind>(namespace: &str) -> String {
     let scope = match namespace {
@@ -43,6 +44,29 @@ impl ApiClient {
     pub async fn create_custom<K: CustomKind>(&self, metadata: &ObjectMeta, spec: &K) -> Result<TypedObject<K>> {
         let collection = collection::<K>(metadata.namespace.as_deref().unwrap_or_default());
         parse(&self.create(&collection, &client::new_object(metadata, spec)).await?)
+    }
+
+    /// Names the object with `prefix` and a random suffix. With `generateName`, a request that times out and is sent to
+    /// a second API server would create a second object.
+    pub async fn create_custom_once<K: CustomKind>(
+        &self,
+        prefix: &str,
+        metadata: &ObjectMeta,
+        spec: &K,
+    ) -> Result<TypedObject<K>> {
+        // Long enough that a conflict can only be with the first attempt.
+        let name = format!("{prefix}{}", random_hex::<5>()?);
+        let metadata = ObjectMeta {
+            name: Some(name.clone()),
+            ..metadata.clone()
+        };
+        match self.create_custom(&metadata, spec).await {
+            Err(error) if status_code(&error) == Some(409) => {
+                let namespace = metadata.namespace.as_deref().unwrap_or_default();
+                self.get_custom(namespace, &name).await?.ok_or(error)
+            }
+            created => created,
+        }
     }
 
     /// Applies a merge patch.

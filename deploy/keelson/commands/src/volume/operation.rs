@@ -33,12 +33,12 @@ impl<K: VolumeOperation> Followed<K> {
 
     pub(super) async fn create(api: &ApiClient, namespace: &str, spec: &K) -> Result<Self> {
         let prefix = spec.claim_name().replace('.', "-");
+        let prefix = format!("{prefix:.MAX_NAME_PREFIX$}-");
         let metadata = ObjectMeta {
             namespace: Some(namespace.to_owned()),
-            generate_name: Some(format!("{prefix:.MAX_NAME_PREFIX$}-")),
             ..ObjectMeta::default()
         };
-        match api.create_custom(&metadata, spec).await {
+        match api.create_custom_once(&prefix, &metadata, spec).await {
             Err(error) if is_not_found(&error) => bail!(
                 "cannot create a {}: {error}; upgrade the control plane, or use its release of keelson",
                 K::KIND
