@@ -171,7 +171,7 @@ impl Scheduler {
                 self.cluster.volumes_mut().on_volume_event(&event);
                 // Each futile attempt would double the backoff of the pod that waits for the move.
                 let volume = event.object();
-                if !crate::volumes::is_held_by_move(volume) && !local_volumes::moves::is_helper(volume.annotations()) {
+                if !crate::volumes::is_held_by_move(volume) && !local_volumes::legacy::is_helper(volume.annotations()) {
                     self.requeue_on(ClusterEvent::Volume, now);
                 }
             }

@@ -12,13 +12,14 @@ use crate::{has, namespace};
 const CLAIM: &str = "moves/data-db-0";
 const CONTROL_PLANE: &str = "node-1";
 const BUDGET: &str = "create -n moves poddisruptionbudget db --selector=app=db --min-available=1";
-/// What the writes that begin each step have in an annotation. An admission policy holds the move before them.
-const GATES: [&str; 5] = [
-    r#""phase":"Stopping""#,
-    r#""state":"Verified""#,
-    r#""phase":"Switched""#,
-    r#""state":"Installed""#,
-    r#""task":"removeSource""#,
+/// Conditions for the writes that begin each step. An admission policy holds the move before them.
+const GATES: [&str; 6] = [
+    r#"variables.annotations.exists(text, text.contains('"phase":"Stopping"'))"#,
+    "object.?status.?step.orValue('') == 'Verified'",
+    r#"variables.annotations.exists(text, text.contains('"phase":"Switched"'))"#,
+    r#"variables.annotations.exists(text, text.contains('"state":"Installed"'))"#,
+    "object.?spec.?type.orValue('') == 'RemoveSource'",
+    "object.?status.?conditions.orValue([]).exists(it, it.type == 'Complete' && it.status == 'True')",
 ];
 
 struct Scenario {
@@ -139,21 +140,21 @@ impl Scenario {
         list["items"].as_array().cloned().unwrap_or_default()
     }
 
-    /// Waits until both volumes, or both their helpers, have the text in this annotation.
-    fn wait_for(&self, prefix: &str, annotation: &str, text: &str) {
-        poll(&format!("{text} in {annotation} of {prefix}"), || {
+    /// Waits until both volumes have the text in this annotation.
+    fn wait_for(&self, annotation: &str, text: &str) {
+        poll(&format!("{text} in {annotation}"), || {
             let volumes = self.volumes();
-            let metadata = Vec::from_iter(volumes.iter().map(|volume| &volume["metadata"]));
-            let is_match = |metadata: &&&Value| {
-                let value = metadata["annotations"][format!("keelson.dev/{annotation}")].as_str();
-                metadata["name"].as_str().is_some_and(|name| name.starts_with(prefix))
-                    && value.is_some_and(|value| value.contains(text))
-            };
-            let annotations = Vec::from_iter(metadata.iter().map(|it| it["annotations"].to_string()));
-            (metadata.iter().filter(is_match).count() == 2)
-                .then_some(())
-                .ok_or(annotations.join("\n"))
+            assert_eq!(volumes.len(), 2, "a move creates no PersistentVolume");
+            let key = format!("keelson.dev/{annotation}");
+            let values = volumes.iter().map(|volume| &volume["metadata"]["annotations"][&key]);
+            let values = Vec::from_iter(values.map(|value| value.as_str().unwrap_or_default()));
+            let is_reached = values.iter().all(|value| value.contains(text));
+            is_reached.then_some(()).ok_or(values.join("\n"))
         });
+    }
+
+    fn tasks(&self) -> String {
+        self.kubectl("get volumetasks --no-headers")
     }
 
     fn directory_of(&self, node: &str) -> PathBuf {
@@ -172,23 +173,23 @@ impl Scenario {
         ))
     }
 
-    /// Refuses the writes of [`GATES`] from `first` on, and the deletion of helpers.
+    /// Refuses the writes of [`GATES`] from `first` on.
     fn close_gates(&self, first: usize) {
-        let gates = json!(GATES[first..]);
-        let is_held = format!(
-            "object.metadata.annotations.exists(key, {gates}.exists(text, object.metadata.annotations[key].contains(text)))"
-        );
+        let is_held = GATES[first..].join(" || ");
+        let annotations = "has(object.metadata.annotations) ? \
+            object.metadata.annotations.map(key, object.metadata.annotations[key]) : []";
         let rule = json!({
-            "apiGroups": [""],
+            "apiGroups": ["", "keelson.dev"],
             "apiVersions": ["v1"],
-            "operations": ["CREATE", "UPDATE", "DELETE"],
-            "resources": ["persistentvolumes", "persistentvolumes/status"],
+            "operations": ["CREATE", "UPDATE"],
+            "resources": ["persistentvolumes", "persistentvolumes/status", "volumetasks", "volumetasks/status"],
         });
         let api_version = "admissionregistration.k8s.io/v1";
         let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
             {"apiVersion": api_version, "kind": "ValidatingAdmissionPolicy", "metadata": {"name": "gates"}, "spec": {
                 "matchConstraints": {"resourceRules": [rule]},
-                "validations": [{"expression": format!("object != null && !{is_held}"), "message": "held by the test"}],
+                "variables": [{"name": "annotations", "expression": annotations}],
+                "validations": [{"expression": format!("!({is_held})"), "message": "held by the test"}],
             }},
             {"apiVersion": api_version, "kind": "ValidatingAdmissionPolicyBinding", "metadata": {"name": "gates"},
                 "spec": {"policyName": "gates", "validationActions": ["Deny"]}},
@@ -220,11 +221,11 @@ impl Scenario {
         let uid = self.pod("metadata.uid");
         self.kubectl(BUDGET);
         let mut command = self.start_move();
-        self.wait_for("pvc-", "move-status", "cannot be evicted yet");
+        self.wait_for("move-status", "cannot be evicted yet");
         self.assert_only_the_target_can_read();
         has(&self.run(&["move", CLAIM, "--cancel"]), &["cancelled"]);
         assert!(!command.0.wait().expect("the command ends").success());
-        eventually("the helpers are gone", || self.volumes().len() == 2);
+        eventually("the tasks are gone", || self.tasks().is_empty());
         assert_eq!(entries(&self.directory_of(self.target)), [""; 0]);
         assert_eq!(self.pod("metadata.uid"), uid);
     }
@@ -263,7 +264,7 @@ impl Scenario {
         self.kubectl(r#"patch -n moves pvc disk-db-0 -p {"spec":{"resources":{"requests":{"storage":"128Mi"}}}}"#);
 
         self.close_gates(1);
-        self.wait_for("pvc-", "move-status", "cannot be evicted yet");
+        self.wait_for("move-status", "cannot be evicted yet");
         self.kill_participants("waiting for the budget", command, self.source);
         self.postgres.wait_for_commits();
 
@@ -274,18 +275,20 @@ impl Scenario {
         self.kill_participants("copying the rest", command, self.source);
 
         self.close_gates(2);
-        self.wait_for("move-", "move-status", "Verified");
+        eventually("the copies are verified", || {
+            self.tasks().matches("Verified").count() == 2
+        });
         self.kill_participants("verified", command, self.source);
 
         self.close_gates(3);
-        self.wait_for("pvc-", "move", "Switched");
+        self.wait_for("move", "Switched");
         eventually("the copy is in place", || target_directory.join(&self.volume).exists());
         self.kill_participants("switched", command, self.target);
         assert_eq!(self.pod("spec.nodeName"), "");
         self.assert_mount_is_refused();
 
         self.close_gates(4);
-        self.wait_for("pvc-", "move-status", "Installed");
+        self.wait_for("move-status", "Installed");
         self.kill_participants("installed", command, self.target);
         assert!(source_path.exists());
 
@@ -319,7 +322,7 @@ impl Scenario {
     }
 
     fn assert_moved(&self) {
-        eventually("the helpers are gone", || self.volumes().len() == 2);
+        eventually("the tasks are gone", || self.tasks().is_empty());
         assert_eq!(entries(&self.directory_of(self.source)), [""; 0]);
         self.postgres.wait_for_commits();
         assert_eq!(self.pod("spec.nodeName"), self.target);

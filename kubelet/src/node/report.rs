@@ -364,7 +364,10 @@ impl NodeStatusReporter {
                     (creation::TRACKED.to_owned(), "true".to_owned()),
                     (copy::jobs::SUPPORTED.to_owned(), "true".to_owned()),
                     (volume_backup::RESTORE_SUPPORT_ANNOTATION.to_owned(), "true".to_owned()),
-                    (local_volumes::moves::SUPPORTED.to_owned(), "true".to_owned()),
+                    (
+                        local_volumes::moves::SUPPORTED.to_owned(),
+                        local_volumes::moves::SUPPORTS_TASKS.to_owned(),
+                    ),
                 ]
                 .into(),
             ),

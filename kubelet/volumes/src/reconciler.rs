@@ -56,7 +56,7 @@ pub async fn run(
         shutdown.token(),
     );
     super::nfs_directory::removal::start(&client, &node, &mounted, &volumes, &shutdown);
-    mover.start(volumes.clone(), &shutdown);
+    mover.start(&node, volumes.clone(), &shutdown);
     let remover = Arc::new(Remover {
         client,
         of_node,

@@ -17,6 +17,7 @@ pub mod volume_backup;
 pub mod volume_move;
 pub mod volume_operation;
 pub mod volume_restore;
+pub mod volume_task;
 
 pub use conditions::{Condition, ConditionStatus, Conditions, Time};
 use serde_json::Value;
@@ -33,6 +34,7 @@ pub fn definitions() -> Vec<Value> {
         volume_backup::definition(),
         volume_move::definition(),
         volume_restore::definition(),
+        volume_task::definition(),
     ]
 }
 

@@ -1,11 +1,14 @@
 //! What the kubelet, kube-controller-manager, the diagnosis and the `keelson` command tell each other about volumes of
-//! the built-in provisioner. Requests and results are JSON annotations of the PersistentVolume.
+//! the built-in provisioner. Requests and results of the volume's own node are JSON annotations of the PersistentVolume,
+//! so that they change atomically with its location. Any other node gets a [`task`].
 
 pub mod backup;
+pub mod legacy;
 pub mod moves;
 pub mod nfs;
 pub mod restore;
 pub mod state;
+pub mod task;
 
 use std::borrow::Cow;
 

@@ -1,8 +1,7 @@
 //! Moving volumes to another node.
 //!
 //! For a VolumeMove, kube-controller-manager writes a [`MoveRequest`] on one volume and advances it. A kubelet sees
-//! only the volumes of its node, so the node that does not own the volume gets its [`MoveOrder`] on a temporary
-//! PersistentVolume, the helper.
+//! only the volumes of its node, so the node that does not own the volume gets a [`crate::task::Task`].
 
 use std::collections::BTreeMap;
 
@@ -13,6 +12,8 @@ use crate::{JsonAnnotation, Progress};
 
 /// The Node annotation of a kubelet that can send and receive volumes.
 pub const SUPPORTED: &str = "keelson.dev/moves-volumes";
+/// Its value if the kubelet reads VolumeTasks.
+pub const SUPPORTS_TASKS: &str = "tasks";
 const MAX_ID_LENGTH: usize = 32;
 const MAX_MESSAGE_LENGTH: usize = 512;
 
@@ -56,7 +57,7 @@ pub struct VolumeLocation {
     pub node_affinity: serde_json::Value,
 }
 
-/// Written by the target's kubelet. Before the switch it writes on the helper, and kube-controller-manager repeats that
+/// Written by the target's kubelet. Before the switch it reports in its task, and kube-controller-manager repeats that
 /// on the volume. The last status stays on the volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -95,38 +96,6 @@ pub enum MoveState {
     Cancelled,
 }
 
-/// Written by kube-controller-manager on a helper. The kubelet deletes the helper when it has removed data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MoveOrder {
-    /// The ID of the request.
-    pub id: String,
-    pub volume: String,
-    /// The volume's path on the helper's node.
-    pub path: String,
-    pub task: MoveTask,
-}
-
-impl JsonAnnotation for MoveOrder {
-    const KEY: &'static str = "keelson.dev/move-order";
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum MoveTask {
-    Receive {
-        source: String,
-        /// The IP address and port of the source's kubelet.
-        address: String,
-        /// Differs for each run of kube-controller-manager, so that it trusts no status from a restored backup.
-        nonce: String,
-    },
-    /// Remove what was received and not installed.
-    Discard,
-    /// Remove the source's data, which the target has installed.
-    RemoveSource,
-}
-
 impl MoveRequest {
     /// The volume's status, if it is about this move.
     pub fn status(&self, annotations: &BTreeMap<String, String>) -> Option<MoveStatus> {
@@ -144,11 +113,6 @@ impl MoveRequest {
 pub fn holds_pods(annotations: &BTreeMap<String, String>) -> bool {
     MoveRequest::from_annotations(annotations)
         .is_some_and(|request| request.phase != MovePhase::Copying && !request.is_installed(annotations))
-}
-
-/// Whether the PersistentVolume with these annotations is a helper, and so has no data of its own.
-pub fn is_helper(annotations: &BTreeMap<String, String>) -> bool {
-    annotations.contains_key(MoveOrder::KEY)
 }
 
 /// IDs become part of file and object names.

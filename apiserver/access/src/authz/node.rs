@@ -3,6 +3,7 @@
 
 use async_trait::async_trait;
 use keelson_api::names::VOLUME_NODE_LABEL;
+use keelson_api::volume_task;
 use parking_lot::RwLock;
 use types::access::{AuthorizationDecision, Authorizer, RequestAttributes, UserInfo};
 use types::field::list;
@@ -68,6 +69,7 @@ impl NodeAuthorizer {
             (true, "storage.k8s.io", "csinodes") => own_csi_node(node, a),
             (true, "resource.k8s.io", "resourceslices") => self.slice(node, a),
             (true, "certificates.k8s.io", "podcertificaterequests") => self.certificate_request(node, a),
+            (true, "keelson.dev", "volumetasks") => own_volume_task(node, a),
             (true, "", "nodes") => own_node(node, a),
             (true, "", "pods") => self.pod(node, a),
             _ if self.rules.iter().any(|rule| rule.allows(&action(a))) => Ok(()),
@@ -203,6 +205,16 @@ fn is_of_own_volumes(node: &str, a: &RequestAttributes) -> bool {
     matches!(a.verb.as_str(), "list" | "watch" | "deletecollection")
         && a.subresource.is_empty()
         && selector.exact(VOLUME_NODE_LABEL) == Some(node)
+}
+
+/// A status update changes nothing else, and the schema ties a task's name to its `spec.nodeName`.
+fn own_volume_task(node: &str, a: &RequestAttributes) -> NodeCheck {
+    match (a.subresource.as_str(), a.verb.as_str()) {
+        ("", "list" | "watch") if selects(a, node) => Ok(()),
+        ("", "list" | "watch") => deny("can only list/watch volumetasks with spec.nodeName field selector"),
+        ("", "get") | ("status", "update") if volume_task::node_of(&a.name) == node => Ok(()),
+        _ => deny("can only read the node's own VolumeTasks and update their status"),
+    }
 }
 
 /// kube-controller-manager puts only the passwords of the node's own volumes in this Secret.
@@ -466,6 +478,26 @@ mod tests {
             ("update certificates.k8s.io:podcertificaterequests/status dev/r", false),
         ] {
             assert_eq!(ask(&authorizer, "n1", request).is_allowed(), is_allowed, "{request}");
+        }
+    }
+
+    #[test]
+    fn node_reads_and_reports_on_only_its_own_volume_tasks() {
+        let authorizer = authorizer();
+        for (node, request, is_allowed) in [
+            ("n1", "watch keelson.dev:volumetasks ?n1", true),
+            ("n1", "watch keelson.dev:volumetasks ?n2", false),
+            ("n1", "list keelson.dev:volumetasks ", false),
+            ("n1", "get keelson.dev:volumetasks move.n1", true),
+            ("n1", "update keelson.dev:volumetasks/status move.n1", true),
+            ("n1", "update keelson.dev:volumetasks/status move.n2", false),
+            ("n1", "update keelson.dev:volumetasks/status move.rack.n1", false),
+            ("rack.n1", "update keelson.dev:volumetasks/status move.rack.n1", true),
+            ("n1", "update keelson.dev:volumetasks move.n1", false),
+            ("n1", "create keelson.dev:volumetasks ", false),
+            ("n1", "deletecollection keelson.dev:volumetasks ?n1", false),
+        ] {
+            assert_eq!(ask(&authorizer, node, request).is_allowed(), is_allowed, "{request}");
         }
     }
 

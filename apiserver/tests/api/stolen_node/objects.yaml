@@ -151,3 +151,13 @@
   changes:
     spec:cancel: true
     status:message: a
+- path: /apis/keelson.dev/v1/volumetasks
+  object:
+    apiVersion: keelson.dev/v1
+    kind: VolumeTask
+    metadata: {name: NODE}
+    spec: {nodeName: NODE, volumeName: pvc-a, requestID: a, path: /v/pvc-a, type: Discard}
+  changes:
+    spec:path: /w/pvc-a
+    spec:type: RemoveSource
+    status:step: Verified

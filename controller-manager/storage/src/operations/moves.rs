@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use api::Object as _;
 use api::core::v1::PersistentVolume;
-use client::{Client, TypedObject};
+use client::{Client, ListParams, TypedObject};
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::volume_move::{MoveStep, MovedVolume, TOO_LATE_TO_CANCEL, VolumeMoveSpec, VolumeMoveStatus};
-use local_volumes::moves::{MoveOrder, MovePhase, MoveRequest, MoveState, MoveStatus, MoveTask, printable};
+use keelson_api::volume_task::{VolumeTaskSpec, VolumeTaskType};
+use local_volumes::moves::{MovePhase, MoveRequest, MoveState, MoveStatus, printable};
+use local_volumes::task::Task;
 use local_volumes::{JsonAnnotation as _, Progress};
 use volume_planning::moves::{ClusterObjects, MoveOptions};
 
@@ -15,6 +17,7 @@ use super::state::State;
 use super::{Change, Operation, Plan, claim_key, creation_time, request_id};
 use crate::persistent_volume::copy;
 use crate::volume_move::objects::annotate;
+use crate::volume_move::tasks;
 use kube_controller_manager_shared::indexes::node_of;
 use kube_controller_manager_shared::pods::is_terminated;
 use kube_controller_manager_shared::setup::{Caches, NAMESPACE, NODE};
@@ -29,7 +32,7 @@ impl Operation for VolumeMoveSpec {
         object: &VolumeMove,
         _: &[Arc<VolumeMove>],
         caches: &Caches,
-        _: &Client,
+        client: &Client,
     ) -> client::Result<Plan<VolumeMoveStatus>> {
         let mut objects = ClusterObjects {
             volumes: caches.persistent_volumes.list(),
@@ -45,7 +48,8 @@ impl Operation for VolumeMoveSpec {
             objects.nodes = caches.nodes.list();
             objects.budgets = caches.budgets.by_index(NAMESPACE, &namespace);
         }
-        Ok(plan(object, &objects, Timestamp::now()))
+        let tasks = remaining_tasks(&object.status, &objects, client).await?;
+        Ok(plan(object, &objects, &tasks, Timestamp::now()))
     }
 
     fn volume_names(status: &VolumeMoveStatus) -> Vec<&str> {
@@ -53,11 +57,29 @@ impl Operation for VolumeMoveSpec {
     }
 }
 
-fn plan(object: &VolumeMove, objects: &ClusterObjects, now: Timestamp) -> Plan<VolumeMoveStatus> {
+/// The tasks of a move whose request is gone. A cache could still lack the one that removes the source.
+async fn remaining_tasks(
+    status: &VolumeMoveStatus,
+    objects: &ClusterObjects,
+    client: &Client,
+) -> client::Result<Vec<Task>> {
+    let id = &status.request_id;
+    let is_running = volumes_of(status, objects)
+        .iter()
+        .any(|volume| request_on(volume, id).is_some());
+    if is_running || !has_started(status, objects) {
+        return Ok(Vec::new());
+    }
+    let of_move = ListParams::default().fields(&format!("spec.requestID={id}"));
+    let listed = client.custom::<VolumeTaskSpec>().list(&of_move).await?;
+    Ok(tasks::of_move(id, &listed, &objects.volumes))
+}
+
+fn plan(object: &VolumeMove, objects: &ClusterObjects, tasks: &[Task], now: Timestamp) -> Plan<VolumeMoveStatus> {
     let mut status = object.status.clone();
     let mut changes = Vec::new();
     let state = if has_started(&status, objects) {
-        follow(&object.spec, objects, &mut status, &mut changes)
+        follow(&object.spec, objects, tasks, &mut status, &mut changes)
     } else {
         prepare(object, objects, now, &mut status, &mut changes)
     };
@@ -147,6 +169,7 @@ fn prepare(
 fn follow(
     spec: &VolumeMoveSpec,
     objects: &ClusterObjects,
+    tasks: &[Task],
     status: &mut VolumeMoveStatus,
     changes: &mut Vec<Change>,
 ) -> State {
@@ -159,7 +182,7 @@ fn follow(
     }
     let volumes = volumes_of(status, objects);
     let Some((first, request)) = volumes.iter().find_map(|it| Some((*it, request_on(it, &id)?))) else {
-        return finish(spec, objects, status);
+        return finish(spec, objects, tasks, status);
     };
     let (step, reason, message) = match request.phase {
         MovePhase::Copying => (MoveStep::Copying, "Copying", "copying"),
@@ -205,7 +228,7 @@ fn total_progress(reports: &[MoveStatus]) -> Option<Progress> {
 }
 
 /// The steps after the request is gone.
-fn finish(spec: &VolumeMoveSpec, objects: &ClusterObjects, status: &mut VolumeMoveStatus) -> State {
+fn finish(spec: &VolumeMoveSpec, objects: &ClusterObjects, tasks: &[Task], status: &mut VolumeMoveStatus) -> State {
     let source = &status.source_node_name;
     let target = &spec.node_name;
     if status.step != Some(MoveStep::RemovingSource)
@@ -218,15 +241,12 @@ fn finish(spec: &VolumeMoveSpec, objects: &ClusterObjects, status: &mut VolumeMo
         return State::Failed("Aborted", message);
     }
     status.step = Some(MoveStep::RemovingSource);
-    let removes_source = |helper: &&Arc<PersistentVolume>| {
-        MoveOrder::from_annotations(helper.annotations())
-            .is_some_and(|order| order.id == status.request_id && order.task == MoveTask::RemoveSource)
-    };
-    let Some(helper) = objects.volumes.iter().find(removes_source) else {
+    let removes_source = |task: &&Task| task.spec.r#type == VolumeTaskType::RemoveSource && !task.is_complete;
+    let Some(task) = tasks.iter().find(removes_source) else {
         return State::Succeeded(format!("moved to {target}"));
     };
-    match MoveStatus::from_annotations(helper.annotations()).and_then(|report| report.error) {
-        Some(error) => State::Blocked("Waiting", printable(&error)),
+    match &task.report.error {
+        Some(error) => State::Blocked("Waiting", printable(error)),
         None => {
             let message = format!("switched to {target}; deleting the data on {source}");
             State::Running("RemovingSource", message, None)
@@ -272,7 +292,7 @@ mod tests {
     }
 
     fn plan(object: &VolumeMove, objects: &ClusterObjects) -> Plan<VolumeMoveStatus> {
-        super::plan(object, objects, creation_time(object))
+        super::plan(object, objects, &[], creation_time(object))
     }
 
     #[test]
@@ -286,7 +306,10 @@ mod tests {
         ] {
             let object = move_to_n2(None, cancel);
             let now = creation_time(&object) + SignedDuration::from_mins(minutes);
-            assert_eq!(super::plan(&object, &cluster(&[volume]), now).state.reason(), reason);
+            assert_eq!(
+                super::plan(&object, &cluster(&[volume]), &[], now).state.reason(),
+                reason
+            );
         }
     }
 
@@ -339,13 +362,19 @@ mod tests {
             annotated(&report),
             &json!({"metadata": {"labels": {local_volumes::NODE_LABEL: "n2"}}}),
         );
-        let order = json!({"move-order": {"id": ID, "volume": "pvc-1", "path": "/n1/pvc-1", "task": "removeSource"}});
-        let helper = merged(annotated(&order), &json!({"metadata": {"name": "helper"}}));
-        for (volumes, reason) in [
-            (vec![moved.clone(), helper], "RemovingSource"),
-            (vec![moved], "Succeeded"),
+        let objects = cluster(&[moved]);
+        for (r#type, is_complete, reason) in [
+            (VolumeTaskType::RemoveSource, false, "RemovingSource"),
+            (VolumeTaskType::RemoveSource, true, "Succeeded"),
+            (VolumeTaskType::Discard, false, "Succeeded"),
         ] {
-            let plan = plan(&move_to_n2(Some("Copying"), false), &cluster(&volumes));
+            let mut task = Task {
+                is_complete,
+                ..Task::default()
+            };
+            task.spec.r#type = r#type;
+            let object = move_to_n2(Some("Copying"), false);
+            let plan = super::plan(&object, &objects, &[task], creation_time(&object));
             assert_eq!(plan.state.reason(), reason);
             assert_eq!(plan.status.volumes[0].set_aside_path, "/old");
         }

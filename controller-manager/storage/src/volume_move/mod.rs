@@ -1,8 +1,10 @@
 //! Directs the moves of local volumes that VolumeMoves start. See [`local_volumes::moves`].
 
 mod eviction;
+mod legacy;
 pub(crate) mod objects;
 mod plan;
+pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;
 
@@ -12,11 +14,12 @@ use std::time::Duration;
 
 use api::core::v1::{PersistentVolume, Pod};
 use api::{Object as _, ObjectKey};
-use client::{Client, DeleteParams};
+use client::{Cache, Client, DeleteParams, ListParams, TypedObject};
 use controller::{Action, Error};
 use keelson_api::volume_move::VolumeMoveSpec;
+use keelson_api::volume_task::VolumeTaskSpec;
 use local_volumes::JsonAnnotation as _;
-use local_volumes::moves::{MoveOrder, MoveRequest};
+use local_volumes::moves::MoveRequest;
 use parking_lot::Mutex;
 
 use self::plan::{MoveChange, ObservedMove};
@@ -38,29 +41,41 @@ pub fn start(setup: &mut ControllerSetup) {
             waking.add_urgent(ObjectKey::new("", id));
         }
     });
+    let waking = queue.clone();
+    let informer = setup.client.custom::<VolumeTaskSpec>().informer(&ListParams::default());
+    let informer =
+        informer.on_event(move |event| waking.add_urgent(ObjectKey::new("", &*event.object().spec.request_id)));
     let client = setup.client.clone();
-    setup.run("volume_moves", queue, 2, move |caches| {
+    let shutdown = setup.shutdown.clone();
+    setup.task(move |caches| async move {
+        let tasks = informer.start(&shutdown);
+        if shutdown.run_until(tasks.synced()).await.is_none() {
+            return;
+        }
         let controller = Arc::new(MoveController {
             client,
             caches,
+            tasks,
             nonce: format!("{:016x}", rand::random::<u64>()),
             refusals: Mutex::default(),
         });
-        move |key: ObjectKey| {
+        let reconcile = move |key: ObjectKey| {
             let controller = controller.clone();
             async move { controller.reconcile(&key.name).await }
-        }
+        };
+        controller::run("volume_moves", queue, 2, reconcile, shutdown.token()).await;
     });
 }
 
 fn move_id(volume: &PersistentVolume) -> Option<String> {
     let of_request = MoveRequest::from_annotations(volume.annotations()).map(|request| request.id);
-    of_request.or_else(|| Some(MoveOrder::from_annotations(volume.annotations())?.id))
+    of_request.or_else(|| Some(local_volumes::legacy::task_of(volume)?.spec.request_id))
 }
 
 struct MoveController {
     client: Client,
     caches: Caches,
+    tasks: Cache<TypedObject<VolumeTaskSpec>>,
     nonce: String,
     /// Why the last eviction of each move was refused.
     refusals: Mutex<HashMap<String, String>>,
@@ -80,10 +95,12 @@ impl MoveController {
                 Vec::new()
             }
         };
+        let tasks = tasks::of_move(id, self.tasks.list().iter().map(Arc::as_ref), &volumes);
         let changes = plan::plan(&ObservedMove {
             id,
             nonce: &self.nonce,
             volumes: &volumes,
+            tasks: &tasks,
             nodes: &self.caches.nodes.list(),
             classes: &self.caches.storage_classes.list(),
             pods: &pods,
@@ -93,24 +110,18 @@ impl MoveController {
             let applied = self.apply(id, change).await;
             applied.map_err(Error::client(format!("advance the volume move {id}")))?;
         }
-        if volumes.iter().any(|volume| move_id(volume).as_deref() == Some(id)) {
+        if !tasks.is_empty() || volumes.iter().any(|volume| move_id(volume).as_deref() == Some(id)) {
             return Ok(Action::RequeueAfter(POLL_INTERVAL));
         }
         Ok(Action::Done)
     }
 
     async fn apply(&self, id: &str, change: MoveChange) -> client::Result<()> {
-        let volumes = self.client.api::<PersistentVolume>();
         match change {
-            MoveChange::Create(helper) => match volumes.create(&helper).await {
-                Err(error) if error.is_already_exists() => Ok(()),
-                created => created.map(drop),
-            },
-            MoveChange::Update(volume) => volumes.update(&volume).await.map(drop),
-            MoveChange::DeleteHelper(helper) => {
-                let params = DeleteParams::default().uid(helper.uid());
-                volumes.delete("", helper.name(), &params).await
-            }
+            MoveChange::Update(volume) => self.client.api::<PersistentVolume>().update(&volume).await.map(drop),
+            MoveChange::CreateTask(task) => tasks::create(&self.client, &self.caches, &task).await,
+            MoveChange::UpdateTask(task) => tasks::update(&self.client, &task).await,
+            MoveChange::DeleteTask(task) => tasks::delete(&self.client, &task).await,
             MoveChange::Evict(pod) => self.evict(id, &pod).await,
             MoveChange::DeletePod(pod) => {
                 let params = DeleteParams::unchanged(&*pod);

@@ -1,13 +1,17 @@
-//! Builds the PersistentVolumes that a move writes.
+//! Builds the objects that a move writes.
 
 use std::net::{IpAddr, SocketAddr};
 
 use api::Object as _;
-use api::core::v1::{LocalVolumeSource, Node, ObjectReference, PersistentVolume, PersistentVolumeSpec};
-use api::meta::ObjectMeta;
-use local_volumes::moves::{MoveOrder, MovePhase, MoveRequest, MoveTask, VolumeLocation};
-use local_volumes::{JsonAnnotation, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
+use api::core::v1::{Node, PersistentVolume};
+use keelson_api::volume_backup::VolumeMode;
+use keelson_api::volume_task::{Receive, VolumeTaskSpec};
+use local_volumes::legacy::needs_helpers;
+use local_volumes::moves::{MovePhase, MoveRequest, VolumeLocation};
+use local_volumes::task::Task;
+use local_volumes::{JsonAnnotation, NODE_LABEL};
 
+use crate::persistent_volume::copy;
 use crate::persistent_volume::local_provisioner::node_affinity;
 
 pub(crate) fn annotate<T: JsonAnnotation>(volume: &mut PersistentVolume, value: &T) {
@@ -19,47 +23,22 @@ pub(crate) fn remove_annotation(volume: &mut PersistentVolume, key: &str) {
     volume.metadata.annotations.get_or_insert_default().remove(key);
 }
 
-/// The helper on the target (`in`) or the source (`out`) of the request's volume with this name.
-pub(super) fn helper_name(request: &MoveRequest, volume: &str, direction: &str) -> String {
+/// The task on the target (`in`) or the source (`out`) of the request's volume with this name.
+pub(super) fn task_name(request: &MoveRequest, volume: &str, direction: &str) -> String {
     let index = request.volumes.iter().position(|name| name == volume).unwrap_or(0);
     format!("move-{}-{index}-{direction}", request.id)
 }
 
-/// No kubelet manages data for a volume with such a name. Its `claimRef` has no namespace, so no PVC can bind it.
-pub(super) fn helper(name: String, volume: &PersistentVolume, node: &Node, order: &MoveOrder) -> PersistentVolume {
-    let spec = volume.spec.clone().unwrap_or_default();
-    let mut helper = PersistentVolume {
-        metadata: ObjectMeta {
-            name: Some(name),
-            labels: Some([(NODE_LABEL.to_owned(), node.name().to_owned())].into()),
-            annotations: Some([(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned())].into()),
-            ..ObjectMeta::default()
-        },
-        spec: Some(PersistentVolumeSpec {
-            capacity: spec.capacity,
-            access_modes: spec.access_modes,
-            volume_mode: spec.volume_mode,
-            persistent_volume_reclaim_policy: Some("Retain".into()),
-            claim_ref: Some(ObjectReference {
-                api_version: Some("v1".into()),
-                kind: Some("PersistentVolume".into()),
-                name: Some(volume.name().to_owned()),
-                ..ObjectReference::default()
-            }),
-            local: Some(LocalVolumeSource {
-                path: "/dev/null".into(),
-                ..LocalVolumeSource::default()
-            }),
-            node_affinity: Some(node_affinity(node)),
-            ..PersistentVolumeSpec::default()
-        }),
-        status: None,
-    };
-    annotate(&mut helper, order);
-    helper
+pub(super) fn new_task(name: String, node: &Node, spec: VolumeTaskSpec) -> Task {
+    Task {
+        name,
+        spec,
+        is_helper: needs_helpers(node),
+        ..Task::default()
+    }
 }
 
-pub(super) fn receive_task(source: &Node, nonce: &str) -> Option<MoveTask> {
+pub(super) fn receive(volume: &PersistentVolume, source: &Node, nonce: &str) -> Option<Receive> {
     let status = source.status.as_ref()?;
     let mut addresses = status.addresses.iter().flatten();
     let ip: IpAddr = addresses
@@ -68,10 +47,12 @@ pub(super) fn receive_task(source: &Node, nonce: &str) -> Option<MoveTask> {
         .parse()
         .ok()?;
     let port = status.daemon_endpoints.as_ref()?.kubelet_endpoint.as_ref()?.port;
-    Some(MoveTask::Receive {
-        source: source.name().to_owned(),
-        address: SocketAddr::new(ip, port.try_into().ok()?).to_string(),
+    Some(Receive {
+        source_node_name: source.name().to_owned(),
+        source_address: SocketAddr::new(ip, port.try_into().ok()?).to_string(),
         nonce: nonce.to_owned(),
+        volume_mode: VolumeMode::new(copy::volume_mode(volume) == "Block"),
+        capacity_bytes: predicates::volume::capacity_bytes(volume).unsigned_abs(),
     })
 }
 

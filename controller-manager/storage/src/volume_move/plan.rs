@@ -8,11 +8,14 @@ use std::sync::Arc;
 use api::Object as _;
 use api::core::v1::{Node, PersistentVolume};
 use api::storage::v1::StorageClass;
-use local_volumes::moves::{MoveOrder, MovePhase, MoveRequest, MoveState, MoveStatus, MoveTask, printable};
+use keelson_api::volume_task::{VolumeTaskSpec, VolumeTaskType};
+use local_volumes::moves::{MovePhase, MoveRequest, MoveState, MoveStatus, printable};
 use local_volumes::restore::RestoreRequest;
-use local_volumes::{JsonAnnotation as _, MOVE, NODE_LABEL};
+use local_volumes::task::Task;
+use local_volumes::{JsonAnnotation as _, MOVE};
 
-use super::objects::{self, annotate, helper_name, remove_annotation};
+use super::legacy;
+use super::objects::{self, annotate, remove_annotation, task_name};
 use crate::persistent_volume::{copy, local_provisioner};
 use kube_controller_manager_shared::cached_pod::CachedPod;
 use kube_controller_manager_shared::indexes::node_of;
@@ -25,6 +28,8 @@ pub(super) struct ObservedMove<'a> {
     pub nonce: &'a str,
     /// All of the cluster's.
     pub volumes: &'a [Arc<PersistentVolume>],
+    /// Those of this move.
+    pub tasks: &'a [Task],
     pub nodes: &'a [Arc<Node>],
     pub classes: &'a [Arc<StorageClass>],
     /// The pods on the source.
@@ -36,9 +41,11 @@ pub(super) struct ObservedMove<'a> {
 /// Applied in order, until one fails.
 #[derive(Debug, PartialEq)]
 pub(super) enum MoveChange {
-    Create(PersistentVolume),
-    Update(PersistentVolume),
-    DeleteHelper(Arc<PersistentVolume>),
+    Update(Box<PersistentVolume>),
+    CreateTask(Task),
+    /// Writes the spec.
+    UpdateTask(Task),
+    DeleteTask(Task),
     Evict(Arc<CachedPod>),
     DeletePod(Arc<CachedPod>),
 }
@@ -69,7 +76,7 @@ impl Member<'_> {
 pub(super) fn plan(observed: &ObservedMove<'_>) -> Vec<MoveChange> {
     let members = observed.members();
     let mut changes = observed.advance(&members);
-    changes.extend(observed.retire_helpers(&members));
+    changes.extend(observed.tasks.iter().flat_map(|task| observed.retire(task, &members)));
     changes
 }
 
@@ -119,7 +126,7 @@ impl ObservedMove<'_> {
                 ..request.clone()
             };
             annotate(&mut volume, &cancelled);
-            return vec![MoveChange::Update(volume)];
+            return vec![MoveChange::Update(Box::new(volume))];
         }
         if first.is_switched() {
             return self.complete(members, target);
@@ -154,7 +161,7 @@ impl ObservedMove<'_> {
         let add = |volume: &PersistentVolume| {
             let mut volume = volume.clone();
             annotate(&mut volume, request);
-            MoveChange::Update(volume)
+            MoveChange::Update(Box::new(volume))
         };
         missing.map(add).collect()
     }
@@ -174,8 +181,8 @@ impl ObservedMove<'_> {
         let is_verified =
             |status: &MoveStatus| status.state == MoveState::Verified && status.nonce.as_deref() == Some(self.nonce);
         let is_stopping = members.iter().all(|member| member.request.phase == MovePhase::Stopping);
-        let mut without_helper = members.iter().filter(|member| self.incoming_helper(member).is_none());
-        let path_error = without_helper.find_map(|member| self.directory_on(target, member).err());
+        let mut without_task = members.iter().filter(|member| self.task(member, "in").is_none());
+        let path_error = without_task.find_map(|member| self.directory_on(target, member).err());
         let delay = path_error.or_else(|| self.reason_to_wait(request, target));
         if is_stopping && delay.is_none() && statuses.iter().all(is_verified) {
             return self.switch(members, target);
@@ -207,7 +214,7 @@ impl ObservedMove<'_> {
                 },
             );
             if volume != *member.volume {
-                changes.push(MoveChange::Update(volume));
+                changes.push(MoveChange::Update(Box::new(volume)));
             }
         }
         // Only once every volume holds new pods, or a replacement could start on the source.
@@ -249,15 +256,16 @@ impl ObservedMove<'_> {
         Some(format!("waiting for the snapshot or clone {}", copy.name()))
     }
 
-    fn incoming_helper(&self, member: &Member<'_>) -> Option<(&PersistentVolume, MoveOrder)> {
-        let helper = self.volume(&helper_name(&member.request, member.volume.name(), "in"))?;
-        Some((helper, MoveOrder::from_annotations(helper.annotations())?))
+    /// The kubelet prefers a helper too.
+    fn task(&self, member: &Member<'_>, direction: &str) -> Option<&Task> {
+        let name = task_name(&member.request, member.volume.name(), direction);
+        let named = self.tasks.iter().filter(|task| task.name == name);
+        named.max_by_key(|task| task.is_helper)
     }
 
     fn status_of_target(&self, member: &Member<'_>) -> MoveStatus {
-        let helper = self.incoming_helper(member);
-        let status = helper.and_then(|(helper, _)| member.request.status(helper.annotations()));
-        status.unwrap_or_default()
+        let task = self.task(member, "in");
+        task.map(|task| task.report.clone()).unwrap_or_default()
     }
 
     fn directory_on<'a>(&'a self, target: &'a Node, member: &Member<'_>) -> Result<&'a str, String> {
@@ -266,31 +274,33 @@ impl ObservedMove<'_> {
         local_provisioner::volumes_directory(class.map(Arc::as_ref), target)
     }
 
-    /// Creates or updates the helper on the target. Its path never changes.
+    /// Creates or updates the task on the target. Its path never changes.
     fn order_to_receive(&self, member: &Member<'_>, target: &Node) -> Option<MoveChange> {
-        let task = objects::receive_task(self.node(&member.request.source)?, self.nonce)?;
-        if let Some((helper, order)) = self.incoming_helper(member) {
-            let mut updated = helper.clone();
-            annotate(&mut updated, &MoveOrder { task, ..order });
-            updated.spec.get_or_insert_default().capacity = member.volume.spec.as_ref()?.capacity.clone();
-            return (updated != *helper).then_some(MoveChange::Update(updated));
+        let receive = objects::receive(member.volume, self.node(&member.request.source)?, self.nonce)?;
+        if let Some(task) = self.task(member, "in") {
+            let mut updated = task.clone();
+            updated.spec.r#type = VolumeTaskType::Receive;
+            updated.spec.receive = Some(receive);
+            return (updated != *task).then_some(MoveChange::UpdateTask(updated));
         }
         let volume = member.volume.name();
         let directory = self.directory_on(target, member).ok()?;
-        let order = MoveOrder {
-            id: self.id.to_owned(),
-            volume: volume.to_owned(),
+        let spec = VolumeTaskSpec {
+            node_name: target.name().to_owned(),
+            volume_name: volume.to_owned(),
+            request_id: self.id.to_owned(),
             path: format!("{directory}/{volume}"),
-            task,
+            r#type: VolumeTaskType::Receive,
+            receive: Some(receive),
         };
-        let name = helper_name(&member.request, volume, "in");
-        Some(MoveChange::Create(objects::helper(name, member.volume, target, &order)))
+        let name = task_name(&member.request, volume, "in");
+        Some(MoveChange::CreateTask(objects::new_task(name, target, spec)))
     }
 
     fn switch(&self, members: &[Member<'_>], target: &Node) -> Vec<MoveChange> {
         let switch = |member: &Member<'_>| {
-            let (_, order) = self.incoming_helper(member)?;
-            let mut volume = objects::switched(member.volume, &member.request, target, &order.path);
+            let task = self.task(member, "in")?;
+            let mut volume = objects::switched(member.volume, &member.request, target, &task.spec.path);
             // The source could write this annotation until now.
             let status = MoveStatus {
                 id: self.id.to_owned(),
@@ -298,7 +308,7 @@ impl ObservedMove<'_> {
                 ..MoveStatus::default()
             };
             annotate(&mut volume, &status);
-            Some(MoveChange::Update(volume))
+            Some(MoveChange::Update(Box::new(volume)))
         };
         let remaining = members.iter().filter(|member| !member.is_switched());
         remaining.filter_map(switch).collect()
@@ -345,45 +355,47 @@ impl ObservedMove<'_> {
                 };
                 annotate(&mut volume, &status);
             }
-            changes.push(MoveChange::Update(volume));
+            changes.push(MoveChange::Update(Box::new(volume)));
         }
         changes
     }
 
     fn order_to_remove_source(&self, member: &Member<'_>) -> Option<MoveChange> {
-        let name = helper_name(&member.request, member.volume.name(), "out");
         // Without its target, the source may be the only copy.
-        if self.volume(&name).is_some() || self.node(&member.request.target).is_none() {
+        if self.task(member, "out").is_some() || self.node(&member.request.target).is_none() {
             return None;
         }
-        let order = MoveOrder {
-            id: self.id.to_owned(),
-            volume: member.volume.name().to_owned(),
-            path: member.request.origin.as_ref()?.path.clone(),
-            task: MoveTask::RemoveSource,
-        };
         let source = self.node(&member.request.source)?;
-        Some(MoveChange::Create(objects::helper(name, member.volume, source, &order)))
+        let spec = VolumeTaskSpec {
+            node_name: source.name().to_owned(),
+            volume_name: member.volume.name().to_owned(),
+            request_id: self.id.to_owned(),
+            path: member.request.origin.as_ref()?.path.clone(),
+            r#type: VolumeTaskType::RemoveSource,
+            receive: None,
+        };
+        let name = task_name(&member.request, member.volume.name(), "out");
+        Some(MoveChange::CreateTask(objects::new_task(name, source, spec)))
     }
 
-    /// Helpers outlive their move until their kubelet has removed its data.
-    fn retire_helpers(&self, members: &[Member<'_>]) -> Vec<MoveChange> {
-        let retire = |helper: &Arc<PersistentVolume>| {
-            let mut order = MoveOrder::from_annotations(helper.annotations()).filter(|order| order.id == self.id)?;
-            if self.node(helper.labels().get(NODE_LABEL)?).is_none() {
-                return Some(MoveChange::DeleteHelper(helper.clone()));
-            }
-            let is_needed = members.iter().any(|member| member.volume.name() == order.volume);
-            if is_needed || !matches!(order.task, MoveTask::Receive { .. }) {
-                return None;
-            }
-            order.task = MoveTask::Discard;
-            let mut helper = PersistentVolume::clone(helper);
-            annotate(&mut helper, &order);
-            Some(MoveChange::Update(helper))
+    /// A task outlives its move until its kubelet has removed its data.
+    fn retire(&self, task: &Task, members: &[Member<'_>]) -> Vec<MoveChange> {
+        if task.is_complete && task.is_helper {
+            return Vec::new();
+        }
+        let Some(node) = self.node(&task.spec.node_name).filter(|_| !task.is_complete) else {
+            return vec![MoveChange::DeleteTask(task.clone())];
         };
-        let remaining = self.volumes.iter().filter(|helper| !helper.is_deleting());
-        remaining.filter_map(retire).collect()
+        let is_needed = members
+            .iter()
+            .any(|member| member.volume.name() == task.spec.volume_name);
+        if is_needed || task.spec.r#type != VolumeTaskType::Receive {
+            return legacy::replace_with_helper(task, self.tasks, node);
+        }
+        let mut task = task.clone();
+        task.spec.r#type = VolumeTaskType::Discard;
+        task.spec.receive = None;
+        vec![MoveChange::UpdateTask(task)]
     }
 
     fn pods_on_source(&self, members: &[Member<'_>]) -> Vec<Arc<CachedPod>> {

@@ -2,7 +2,9 @@ use std::sync::Arc;
 
 use api::Object as _;
 use api::core::v1::{Node, PersistentVolume, Pod};
-use local_volumes::moves::{MoveOrder, MovePhase, MoveRequest, MoveState, MoveStatus, MoveTask, holds_pods};
+use keelson_api::volume_task::{VolumeTaskSpec, VolumeTaskType};
+use local_volumes::moves::{MovePhase, MoveRequest, MoveState, MoveStatus, SUPPORTED, SUPPORTS_TASKS, holds_pods};
+use local_volumes::task::Task;
 use local_volumes::{JsonAnnotation as _, MOVE, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 
@@ -18,6 +20,7 @@ const INCOMING: [&str; 2] = ["move-m1-0-in", "move-m1-1-in"];
 /// A pod with two volumes that move from `n1` to `n2`.
 struct Model {
     volumes: Vec<Arc<PersistentVolume>>,
+    tasks: Vec<Task>,
     nodes: Vec<Arc<Node>>,
     pods: Vec<Arc<CachedPod>>,
     nonce: &'static str,
@@ -25,7 +28,7 @@ struct Model {
 
 fn node(name: &str, ready: &str) -> Arc<Node> {
     let node = json!({
-        "metadata": {"name": name, "annotations": {"keelson.dev/volumes": format!("/{name}")}},
+        "metadata": {"name": name, "annotations": {"keelson.dev/volumes": format!("/{name}"), SUPPORTED: SUPPORTS_TASKS}},
         "status": {
             "addresses": [{"type": "InternalIP", "address": "2001:db8::1"}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
@@ -59,6 +62,7 @@ impl Model {
     fn copying() -> Self {
         let mut model = Self {
             volumes: VOLUMES.map(volume).into(),
+            tasks: Vec::new(),
             nodes: vec![node("n1", "True"), node("n2", "True")],
             pods: vec![pod("shop", "pvc-b"), pod("other", "pvc-b"), pod("shop", "other")],
             nonce: "first",
@@ -110,7 +114,12 @@ impl Model {
             nonce: Some(self.nonce.into()),
             ..MoveStatus::default()
         };
-        names.iter().for_each(|name| annotate(self.get_mut(name), &status));
+        for name in names {
+            match self.tasks.iter_mut().rfind(|task| task.name == *name) {
+                Some(task) => task.report = status.clone(),
+                None => annotate(self.get_mut(name), &status),
+            }
+        }
     }
 
     fn cancel(&mut self) {
@@ -123,8 +132,20 @@ impl Model {
         MoveRequest::from_annotations(self.get(name)?.annotations())
     }
 
-    fn task(&self, helper: &str) -> Option<MoveTask> {
-        Some(MoveOrder::from_annotations(self.get(helper)?.annotations())?.task)
+    fn task(&self, name: &str) -> Option<&VolumeTaskSpec> {
+        Some(&self.tasks.iter().find(|task| task.name == name)?.spec)
+    }
+
+    /// As a kubelet of release 0.3.0 does when it starts.
+    fn roll_back(&mut self, index: usize) {
+        let metadata = &mut Arc::make_mut(&mut self.nodes[index]).metadata;
+        let annotations = metadata.annotations.get_or_insert_default();
+        annotations.insert(SUPPORTED.into(), "true".into());
+    }
+
+    fn position(&self, task: &Task) -> Option<usize> {
+        let is_same = |other: &Task| other.name == task.name && other.is_helper == task.is_helper;
+        self.tasks.iter().position(is_same)
     }
 
     fn phases(&self) -> [Option<MovePhase>; 2] {
@@ -141,6 +162,7 @@ impl Model {
             id: "m1",
             nonce: self.nonce,
             volumes: &self.volumes,
+            tasks: &self.tasks,
             nodes: &self.nodes,
             classes: &[],
             pods: &self.pods,
@@ -148,9 +170,20 @@ impl Model {
         });
         match changes.into_iter().next() {
             None => return false,
-            Some(MoveChange::Create(helper)) => self.volumes.push(Arc::new(helper)),
-            Some(MoveChange::Update(volume)) => *self.get_mut(volume.name()) = volume.clone(),
-            Some(MoveChange::DeleteHelper(helper)) => self.volumes.retain(|it| *it != helper),
+            Some(MoveChange::Update(volume)) => *self.get_mut(volume.name()) = (*volume).clone(),
+            Some(MoveChange::CreateTask(task)) => {
+                assert_eq!(self.position(&task), None);
+                if task.is_helper {
+                    let helper = super::legacy::helper(&task, &node(&task.spec.node_name, "True"));
+                    assert_eq!(local_volumes::legacy::task_of(&helper).as_ref(), Some(&task));
+                }
+                self.tasks.push(task);
+            }
+            Some(MoveChange::UpdateTask(task)) => {
+                let position = self.position(&task).unwrap();
+                self.tasks[position] = task;
+            }
+            Some(MoveChange::DeleteTask(task)) => self.tasks.retain(|other| *other != task),
             Some(MoveChange::Evict(pod) | MoveChange::DeletePod(pod)) => {
                 assert!(
                     VOLUMES
@@ -176,20 +209,19 @@ impl Model {
             let status = MoveStatus::from_annotations(found.annotations()).unwrap();
             assert!(status.error.as_ref().unwrap().contains(reason), "{reason}: {status:?}");
         }
-        let tasks = self.volumes.iter().filter_map(|helper| self.task(helper.name()));
-        assert!(tasks.into_iter().all(|task| task == MoveTask::Discard), "{reason}");
+        let is_discarded = |task: &Task| task.spec.r#type == VolumeTaskType::Discard;
+        assert!(self.tasks.iter().all(is_discarded), "{reason}");
     }
 }
 
 #[test]
 fn volumes_advance_together_and_the_source_is_removed_last() {
     let mut model = Model::copying();
-    let receive = MoveTask::Receive {
-        source: "n1".into(),
-        address: "[2001:db8::1]:10250".into(),
-        nonce: "first".into(),
-    };
-    assert_eq!(model.task(INCOMING[1]), Some(receive));
+    let receive = json!({
+        "sourceNodeName": "n1", "sourceAddress": "[2001:db8::1]:10250", "nonce": "first",
+        "volumeMode": "Filesystem", "capacityBytes": 1 << 30,
+    });
+    assert_eq!(json!(model.task(INCOMING[1]).unwrap().receive), receive);
     for (reporter, state, phase, pods) in [
         (INCOMING[0], MoveState::CaughtUp, MovePhase::Copying, 3),
         (INCOMING[1], MoveState::CaughtUp, MovePhase::Stopping, 2),
@@ -211,12 +243,58 @@ fn volumes_advance_together_and_the_source_is_removed_last() {
         model.get("pvc-b").unwrap().to_value()["spec"]["local"]["path"],
         "/n2/pvc-b"
     );
-    let removal = MoveOrder::from_annotations(model.get("move-m1-1-out").unwrap().annotations()).unwrap();
+    let removal = model.task("move-m1-1-out").unwrap();
     assert_eq!(
-        (removal.path.as_str(), removal.task),
-        ("/n1/pvc-b", MoveTask::RemoveSource)
+        (&*removal.node_name, &*removal.path, removal.r#type),
+        ("n1", "/n1/pvc-b", VolumeTaskType::RemoveSource)
     );
-    assert_eq!(model.task(INCOMING[0]), Some(MoveTask::Discard));
+    assert_eq!(model.task(INCOMING[0]).unwrap().r#type, VolumeTaskType::Discard);
+    assert!(model.tasks.iter().all(|task| !task.is_helper));
+
+    model.tasks.iter_mut().for_each(|task| task.is_complete = true);
+    model.settle();
+    assert_eq!(model.tasks, []);
+}
+
+#[test]
+fn move_continues_with_helpers_after_a_rollback_of_the_kubelets_at_any_step() {
+    let reports = [
+        (INCOMING, MoveState::CaughtUp),
+        (INCOMING, MoveState::Verified),
+        (VOLUMES, MoveState::Installed),
+    ];
+    for finished in 0..=reports.len() {
+        let mut model = Model::copying();
+        let advance = |model: &mut Model, reports: &[([&str; 2], MoveState)]| {
+            for (names, state) in reports {
+                model.report(names, *state);
+                model.settle();
+            }
+        };
+        advance(&mut model, &reports[..finished]);
+        model.roll_back(0);
+        model.roll_back(1);
+        model.settle();
+        advance(&mut model, &reports[finished..]);
+        assert_eq!((model.locations(), model.phases()), (["n2"; 2], [None; 2]));
+        let helpers = Vec::from_iter(model.tasks.iter().map(|task| task.is_helper));
+        assert_eq!(helpers, [true; 4], "{finished}");
+    }
+}
+
+#[test]
+fn helper_of_an_earlier_controller_replaces_the_task() {
+    let mut model = Model::stopping();
+    model.report(&INCOMING, MoveState::Verified);
+    let helpers = Vec::from_iter(model.tasks.iter().map(|task| Task {
+        is_helper: true,
+        report: MoveStatus::default(),
+        ..task.clone()
+    }));
+    model.tasks.extend(helpers.clone());
+    model.settle();
+    assert_eq!(model.locations(), ["n1"; 2]);
+    assert_eq!(model.tasks, helpers);
 }
 
 #[test]
@@ -327,10 +405,8 @@ fn expansion_reaches_the_target_and_a_stranded_pod_is_deleted() {
     let mut model = Model::copying();
     model.patch("pvc-b", &json!({"spec": {"capacity": {"storage": "2Gi"}}}));
     model.settle();
-    assert_eq!(
-        predicates::volume::capacity_bytes(model.get(INCOMING[1]).unwrap()),
-        2 << 30
-    );
+    let receive = model.task(INCOMING[1]).unwrap().receive.as_ref();
+    assert_eq!(receive.unwrap().capacity_bytes, 2 << 30);
 
     let mut model = Model::switched();
     model.pods = vec![pod("shop", "pvc-a")];
@@ -341,7 +417,7 @@ fn expansion_reaches_the_target_and_a_stranded_pod_is_deleted() {
 #[test]
 fn move_waits_while_the_target_names_a_malformed_directory() {
     let mut model = Model::copying();
-    model.volumes.retain(|volume| VOLUMES.contains(&volume.name()));
+    model.tasks.clear();
     let annotations = Arc::make_mut(&mut model.nodes[1])
         .metadata
         .annotations

@@ -75,7 +75,7 @@ impl BackupTasks {
                 continue;
             }
             if let Some(own) = ProvisionedVolume::from_volume(volume) {
-                let task = task::VolumeTask::new(self.context.clone(), cache.clone(), volume, &own, self.stop.clone());
+                let task = task::BackupTask::new(self.context.clone(), cache.clone(), volume, &own, self.stop.clone());
                 self.tasks.insert(volume.name().to_owned(), daemon::spawn(task.run()));
             }
         }

@@ -94,7 +94,7 @@ impl Job {
     }
 }
 
-pub(super) struct VolumeTask {
+pub(super) struct BackupTask {
     context: Arc<BackupContext>,
     cache: Cache<PersistentVolume>,
     key: ObjectKey,
@@ -112,7 +112,7 @@ pub(super) struct VolumeTask {
     next_restore_attempt: Instant,
 }
 
-impl VolumeTask {
+impl BackupTask {
     pub(super) fn new(
         context: Arc<BackupContext>,
         cache: Cache<PersistentVolume>,

@@ -1,14 +1,13 @@
-//! The target of a move: asks for passes until the copy is verified, and reports on the helper.
+//! The target of a move: asks for passes until the copy is verified, and reports in its task.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use api::core::v1::PersistentVolume;
-use api::{Object as _, ObjectKey};
-use client::Cache;
-use local_volumes::moves::{MoveOrder, MoveState, MoveStatus, MoveTask};
-use local_volumes::{JsonAnnotation as _, Progress};
+use keelson_api::volume_backup::VolumeMode;
+use local_volumes::Progress;
+use local_volumes::moves::{MoveState, MoveStatus};
+use local_volumes::task::Task;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -17,6 +16,7 @@ use super::jobs::VolumeMover;
 use super::outgoing::PATH_PREFIX;
 use super::receiver::{PassOutcome, VolumeReceiver};
 use super::site::MoveSite;
+use super::tasks::{NodeTasks, TaskKey};
 use crate::provisioned::ProvisionedVolume;
 use kubelet_base::isolation::on_own_thread;
 
@@ -26,7 +26,7 @@ const CAUGHT_UP_BYTES: u64 = 64 << 20;
 const MAX_PASSES_BEFORE_STOP: usize = 4;
 const MAX_FINAL_PASSES: usize = 10;
 
-/// The helper's current order. Its nonce and the volume's size can change during a move.
+/// The task's current order. Its nonce and the volume's size can change during a move.
 struct ReceiveOrder {
     url_path: String,
     source: String,
@@ -36,20 +36,18 @@ struct ReceiveOrder {
 }
 
 impl ReceiveOrder {
-    fn from_helper(helper: &PersistentVolume) -> Option<Self> {
-        let order = MoveOrder::from_annotations(helper.annotations())?;
-        let MoveTask::Receive { source, address, nonce } = order.task else {
-            return None;
-        };
+    fn from_task(task: Task) -> Option<Self> {
+        let spec = task.spec;
+        let receive = spec.receive?;
         Some(Self {
-            url_path: format!("{PATH_PREFIX}{}/{}", order.volume, order.id),
-            source,
-            address,
-            nonce,
+            url_path: format!("{PATH_PREFIX}{}/{}", spec.volume_name, spec.request_id),
+            source: receive.source_node_name,
+            address: receive.source_address,
+            nonce: receive.nonce,
             volume: ProvisionedVolume {
-                path: order.path.into(),
-                is_device: helper.spec.as_ref()?.volume_mode.as_deref() == Some("Block"),
-                size: u64::try_from(predicates::volume::capacity_bytes(helper)).ok()?,
+                path: spec.path.into(),
+                is_device: receive.volume_mode == VolumeMode::Block,
+                size: receive.capacity_bytes,
             },
         })
     }
@@ -85,8 +83,8 @@ impl PassHistory {
 
 pub(super) struct IncomingMove<'a> {
     pub mover: &'a VolumeMover,
-    pub cache: &'a Cache<PersistentVolume>,
-    pub helper: &'a str,
+    pub tasks: &'a NodeTasks,
+    pub key: &'a TaskKey,
     pub id: &'a str,
     pub site: &'a MoveSite,
     pub cancel: &'a CancellationToken,
@@ -136,8 +134,7 @@ impl IncomingMove<'_> {
     }
 
     fn order(&self) -> Option<ReceiveOrder> {
-        let helper = self.cache.get(&ObjectKey::new("", self.helper))?;
-        ReceiveOrder::from_helper(&helper).filter(|_| !self.cancel.is_cancelled())
+        ReceiveOrder::from_task(self.tasks.get(self.key)?).filter(|_| !self.cancel.is_cancelled())
     }
 
     async fn connect(
@@ -186,18 +183,12 @@ impl IncomingMove<'_> {
 
     /// A failed report does not end the transfer, which needs no API server. The next one repeats it.
     async fn report(&self, status: &MoveStatus) {
-        let Some(helper) = self.cache.get(&ObjectKey::new("", self.helper)) else {
+        let Some(mut task) = self.tasks.get(self.key).filter(|task| task.report != *status) else {
             return;
         };
-        if MoveStatus::from_annotations(helper.annotations()).as_ref() == Some(status) {
-            return;
-        }
-        if let Some(Err(error)) = self
-            .cancel
-            .run_until_cancelled(self.mover.report(self.helper, status))
-            .await
-        {
-            tracing::debug!(%error, helper = self.helper, "cannot report the progress of a move");
+        task.report = status.clone();
+        if let Some(Err(error)) = self.cancel.run_until_cancelled(self.tasks.report(&task)).await {
+            tracing::debug!(%error, task = task.name, "cannot report the progress of a move");
         }
     }
 }

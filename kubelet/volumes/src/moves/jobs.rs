@@ -8,19 +8,22 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use api::core::v1::PersistentVolume;
 use api::{Object as _, ObjectKey};
-use client::{Cache, Client, DeleteParams, Event, ListParams, Patch};
+use client::{Cache, Client, Event, ListParams, Patch};
+use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
 use daemon::tls::ClientTls;
-use daemon::{Shutdown, tasks};
-use local_volumes::moves::{MoveOrder, MovePhase, MoveRequest, MoveState, MoveStatus, MoveTask, printable};
-use local_volumes::{JsonAnnotation as _, NODE_LABEL};
+use keelson_api::volume_task::{VolumeTaskSpec, VolumeTaskType};
+use local_volumes::JsonAnnotation as _;
+use local_volumes::moves::{MovePhase, MoveRequest, MoveState, MoveStatus, printable};
+use local_volumes::task::Task;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::incoming::IncomingMove;
 use super::site::MoveSite;
+use super::tasks::{NodeTasks, TaskKey};
 use crate::NodeVolumes;
 use crate::copy::reserve::DiskThresholds;
 use crate::provisioned::ProvisionedVolume;
@@ -45,46 +48,77 @@ struct MoveJob {
     id: String,
     volume: String,
     site: MoveSite,
-    /// The name and UID of the PersistentVolume that asks for the job, and gets its status.
-    object: String,
+    /// What asks for the job, and gets its status. `None` for the volume itself, whose report of an installed copy must
+    /// exclude a cancellation.
+    task: Option<TaskKey>,
+    /// A finished job runs again for an object that was created again.
     uid: String,
 }
 
 impl MoveJob {
-    fn from_object(object: &PersistentVolume) -> Option<Self> {
-        let job = |kind, id: String, volume: &str, path: &Path| {
-            Some(Self {
-                kind,
-                site: MoveSite::new(volume, path, &id)?,
-                id,
-                volume: volume.to_owned(),
-                object: object.name().to_owned(),
-                uid: object.uid().to_owned(),
-            })
-        };
-        if let Some(order) = MoveOrder::from_annotations(object.annotations()) {
-            let kind = match order.task {
-                MoveTask::Receive { .. } => JobKind::Receive,
-                MoveTask::Discard => JobKind::Discard,
-                MoveTask::RemoveSource => JobKind::RemoveSource,
-            };
-            return job(kind, order.id, &order.volume, Path::new(&order.path));
-        }
-        let request = MoveRequest::from_annotations(object.annotations())?;
-        if request.phase != MovePhase::Switched || request.is_installed(object.annotations()) {
+    fn from_task(task: &Task) -> Option<Self> {
+        let spec = &task.spec;
+        Some(Self {
+            kind: match spec.r#type {
+                VolumeTaskType::Receive => JobKind::Receive,
+                VolumeTaskType::Discard => JobKind::Discard,
+                VolumeTaskType::RemoveSource => JobKind::RemoveSource,
+            },
+            id: spec.request_id.clone(),
+            volume: spec.volume_name.clone(),
+            site: MoveSite::new(&spec.volume_name, Path::new(&spec.path), &spec.request_id)?,
+            task: Some(TaskKey::of(task)),
+            uid: task.uid.clone(),
+        })
+    }
+
+    fn from_volume(volume: &PersistentVolume) -> Option<Self> {
+        let request = MoveRequest::from_annotations(volume.annotations())?;
+        if request.phase != MovePhase::Switched || request.is_installed(volume.annotations()) {
             return None;
         }
-        let own = ProvisionedVolume::from_volume(object)?;
-        job(JobKind::Install, request.id, object.name(), &own.path)
+        let own = ProvisionedVolume::from_volume(volume)?;
+        Some(Self {
+            kind: JobKind::Install,
+            site: MoveSite::new(volume.name(), &own.path, &request.id)?,
+            id: request.id,
+            volume: volume.name().to_owned(),
+            task: None,
+            uid: volume.uid().to_owned(),
+        })
+    }
+
+    /// `volume` is the job's, if it is on this node.
+    fn can_run(&self, volume: Option<&PersistentVolume>) -> bool {
+        let request = volume.and_then(|volume| MoveRequest::from_annotations(volume.annotations()));
+        match self.kind {
+            JobKind::Receive => volume.is_none(),
+            // The task can arrive before the news that the volume has left, or that its move has ended.
+            JobKind::RemoveSource | JobKind::Discard => request.is_none_or(|request| request.id != self.id),
+            JobKind::Install => true,
+        }
+    }
+
+    /// The lowest runs first. After a rollback of kube-controller-manager, only the helpers are up to date.
+    fn rank(&self) -> (JobKind, bool, &str) {
+        (self.kind, matches!(self.task, Some(TaskKey::Object(_))), &self.id)
     }
 }
 
 /// The next job of each volume.
-fn wanted_jobs(objects: &[Arc<PersistentVolume>]) -> HashMap<String, MoveJob> {
-    let mut jobs = Vec::from_iter(objects.iter().filter_map(|object| MoveJob::from_object(object)));
-    // A node receives only volumes that it does not have yet.
-    jobs.retain(|job| job.kind != JobKind::Receive || !objects.iter().any(|object| object.name() == job.volume));
-    jobs.sort_by(|one, other| (other.kind, &other.id).cmp(&(one.kind, &one.id)));
+fn wanted_jobs(volumes: &[Arc<PersistentVolume>], tasks: &[Task]) -> HashMap<String, MoveJob> {
+    let unfinished = tasks.iter().filter(|task| !task.is_complete);
+    let mut jobs = Vec::from_iter(unfinished.filter_map(MoveJob::from_task));
+    jobs.extend(volumes.iter().filter_map(|volume| MoveJob::from_volume(volume)));
+    jobs.retain(|job| {
+        job.can_run(
+            volumes
+                .iter()
+                .map(Arc::as_ref)
+                .find(|volume| volume.name() == job.volume),
+        )
+    });
+    jobs.sort_by(|one, other| other.rank().cmp(&one.rank()));
     jobs.into_iter().map(|job| (job.volume.clone(), job)).collect()
 }
 
@@ -119,17 +153,26 @@ impl VolumeMover {
         move |_| changed.notify_one()
     }
 
-    pub(crate) fn start(self, cache: Cache<PersistentVolume>, shutdown: &Shutdown) {
-        tasks::spawn_critical("volume moves", Arc::new(self).run(cache, shutdown.token()));
+    pub(crate) fn start(self, node: &str, volumes: Cache<PersistentVolume>, shutdown: &Shutdown) {
+        let of_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
+        let changed = self.changed.clone();
+        // An API server of release 0.3.0 refuses it.
+        let informer = self.client.custom::<VolumeTaskSpec>().informer(&of_node).optional();
+        let tasks = NodeTasks {
+            client: self.client.clone(),
+            objects: informer.on_event(move |_| changed.notify_one()).start(shutdown),
+            volumes,
+        };
+        daemon::tasks::spawn_critical("volume moves", Arc::new(self).run(tasks, shutdown.token()));
     }
 
-    async fn run(self: Arc<Self>, cache: Cache<PersistentVolume>, stop: CancellationToken) {
-        stop.run_until_cancelled(cache.synced()).await;
+    async fn run(self: Arc<Self>, tasks: NodeTasks, stop: CancellationToken) {
+        stop.run_until_cancelled(tasks.volumes.synced()).await;
         let mut running: HashMap<String, RunningJob> = HashMap::new();
         while stop.run_until_cancelled(self.changed.notified()).await.is_some() {
-            let objects = cache.list();
-            self.volumes.outgoing.sync(&objects);
-            let wanted = wanted_jobs(&objects);
+            let volumes = tasks.volumes.list();
+            self.volumes.outgoing.sync(&volumes);
+            let wanted = wanted_jobs(&volumes, &tasks.list());
             running.retain(|volume, current| {
                 if wanted.get(volume) != Some(&current.job) {
                     current.cancel.cancel();
@@ -137,36 +180,36 @@ impl VolumeMover {
                 !(current.cancel.is_cancelled() && current.finished.is_cancelled())
             });
             for (volume, job) in wanted {
-                running.entry(volume).or_insert_with(|| self.spawn(job, &cache, &stop));
+                running.entry(volume).or_insert_with(|| self.spawn(job, &tasks, &stop));
             }
         }
         self.volumes.outgoing.sync(&[]);
     }
 
-    fn spawn(self: &Arc<Self>, job: MoveJob, cache: &Cache<PersistentVolume>, stop: &CancellationToken) -> RunningJob {
+    fn spawn(self: &Arc<Self>, job: MoveJob, tasks: &NodeTasks, stop: &CancellationToken) -> RunningJob {
         let running = RunningJob {
             job: job.clone(),
             cancel: stop.child_token(),
             finished: CancellationToken::new(),
         };
         let mover = self.clone();
-        let cache = cache.clone();
+        let tasks = tasks.clone();
         let cancel = running.cancel.clone();
         let finished = running.finished.clone().drop_guard();
         daemon::spawn(async move {
-            mover.retry(&job, &cache, &cancel).await;
+            mover.retry(&job, &tasks, &cancel).await;
             drop(finished);
             mover.changed.notify_one();
         });
         running
     }
 
-    async fn retry(&self, job: &MoveJob, cache: &Cache<PersistentVolume>, cancel: &CancellationToken) {
+    async fn retry(&self, job: &MoveJob, tasks: &NodeTasks, cancel: &CancellationToken) {
         let failures = FailureLog::new("move a volume", "fix the cause, or run `keelson volume move --cancel`");
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
         while !cancel.is_cancelled() {
             let started = Instant::now();
-            let Err(error) = self.attempt(job, cache, cancel).await else {
+            let Err(error) = self.attempt(job, tasks, cancel).await else {
                 return;
             };
             if cancel.is_cancelled() {
@@ -175,7 +218,7 @@ impl VolumeMover {
             let message = printable(&format!("{error:#}"));
             failures.failed(&format!("{}: {message}", job.volume));
             let pause = async {
-                self.report_failure(job, cache, message).await;
+                self.report_failure(job, tasks, message).await;
                 if started.elapsed() > LAST_RETRY * 4 {
                     backoff.reset();
                 }
@@ -185,65 +228,68 @@ impl VolumeMover {
         }
     }
 
-    async fn report_failure(&self, job: &MoveJob, cache: &Cache<PersistentVolume>, message: String) {
-        let Some(object) = cache.get(&ObjectKey::new("", job.object.as_str())) else {
-            return;
-        };
-        let status = MoveStatus {
+    /// Best effort, because the failure is logged, and the next attempt reports it again.
+    async fn report_failure(&self, job: &MoveJob, tasks: &NodeTasks, message: String) {
+        let report = MoveStatus {
             id: job.id.clone(),
             error: Some(message),
             ..MoveStatus::default()
         };
-        // A report whose response was lost may have told the cluster that the copy is installed. That must stay true.
-        let metadata = json!({
-            "resourceVersion": object.resource_version(),
-            "annotations": {MoveStatus::KEY: status.to_text()},
-        });
-        if MoveJob::from_object(&object).as_ref() == Some(job) {
-            // The failure is logged, and the next attempt reports it again.
-            let _ = self.patch_status(&job.object, metadata).await;
+        if let Some(key) = &job.task {
+            if let Some(task) = tasks
+                .get(key)
+                .filter(|task| MoveJob::from_task(task).as_ref() == Some(job))
+            {
+                let _ = tasks.report(&Task { report, ..task }).await;
+            }
+        } else if let Some(volume) = tasks.volumes.get(&ObjectKey::new("", job.volume.as_str()))
+            && MoveJob::from_volume(&volume).as_ref() == Some(job)
+        {
+            // A report whose response was lost may have told the cluster that the copy is installed. That must stay true.
+            let metadata = json!({
+                "resourceVersion": volume.resource_version(),
+                "annotations": {MoveStatus::KEY: report.to_text()},
+            });
+            let _ = self.patch_status(&job.volume, metadata).await;
         }
     }
 
-    async fn attempt(
-        &self,
-        job: &MoveJob,
-        cache: &Cache<PersistentVolume>,
-        cancel: &CancellationToken,
-    ) -> anyhow::Result<()> {
-        let Some(object) = cache.get(&ObjectKey::new("", job.object.as_str())) else {
+    async fn attempt(&self, job: &MoveJob, tasks: &NodeTasks, cancel: &CancellationToken) -> anyhow::Result<()> {
+        let volume = tasks.volumes.get(&ObjectKey::new("", job.volume.as_str()));
+        let Some(key) = &job.task else {
+            return self.install(job, volume.as_deref()).await;
+        };
+        let Some(mut task) = tasks
+            .get(key)
+            .filter(|task| MoveJob::from_task(task).as_ref() == Some(job))
+        else {
             return Ok(());
         };
         let site = job.site.clone();
-        match job.kind {
-            JobKind::Receive => {
+        match task.spec.r#type {
+            VolumeTaskType::Receive => {
                 let incoming = IncomingMove {
                     mover: self,
-                    cache,
-                    helper: &job.object,
+                    tasks,
+                    key,
                     id: &job.id,
                     site: &site,
                     cancel,
                 };
-                incoming.run().await
+                return incoming.run().await;
             }
-            JobKind::Install => self.install(job, &object).await,
-            JobKind::Discard => {
-                on_own_thread(move || site.discard_staging()).await??;
-                self.delete_helper(&object).await
-            }
-            JobKind::RemoveSource => {
-                // A restore can have brought the volume back to this node.
-                if cache.get(&ObjectKey::new("", job.volume.as_str())).is_none() {
-                    self.remove_source(site).await?;
-                }
-                self.delete_helper(&object).await
-            }
+            VolumeTaskType::Discard => on_own_thread(move || site.discard_staging()).await??,
+            // A restore can have brought the volume back to this node.
+            VolumeTaskType::RemoveSource if volume.is_some() => (),
+            VolumeTaskType::RemoveSource => self.remove_source(site).await?,
         }
+        task.report = MoveStatus::default();
+        task.is_complete = true;
+        Ok(tasks.report(&task).await?)
     }
 
-    async fn install(&self, job: &MoveJob, volume: &PersistentVolume) -> anyhow::Result<()> {
-        let Some(own) = ProvisionedVolume::from_volume(volume) else {
+    async fn install(&self, job: &MoveJob, volume: Option<&PersistentVolume>) -> anyhow::Result<()> {
+        let Some(own) = volume.and_then(ProvisionedVolume::from_volume) else {
             return Ok(());
         };
         let site = job.site.clone();
@@ -255,7 +301,8 @@ impl VolumeMover {
             set_aside,
             ..MoveStatus::default()
         };
-        self.report(&job.object, &status).await?;
+        let metadata = json!({"annotations": {MoveStatus::KEY: status.to_text()}});
+        self.patch_status(&job.volume, metadata).await?;
         tracing::info!(volume = job.volume, set_aside = status.set_aside, "received a volume");
         Ok(())
     }
@@ -281,25 +328,10 @@ impl VolumeMover {
         Ok(())
     }
 
-    /// A node may delete volumes only through a selector for its own.
-    async fn delete_helper(&self, helper: &PersistentVolume) -> anyhow::Result<()> {
-        let node = helper.labels().get(NODE_LABEL).cloned().unwrap_or_default();
-        let only = ListParams::default()
-            .labels(&format!("{NODE_LABEL}={node}"))
-            .fields(&format!("metadata.name={}", helper.name()));
-        let api = self.client.api::<PersistentVolume>();
-        Ok(api.delete_collection(&only, &DeleteParams::default()).await?)
-    }
-
-    pub(super) async fn report(&self, object: &str, status: &MoveStatus) -> client::Result<()> {
-        let metadata = json!({"annotations": {MoveStatus::KEY: status.to_text()}});
-        self.patch_status(object, metadata).await
-    }
-
-    async fn patch_status(&self, object: &str, metadata: serde_json::Value) -> client::Result<()> {
+    async fn patch_status(&self, volume: &str, metadata: serde_json::Value) -> client::Result<()> {
         let patch = Patch::Merge(json!({"metadata": metadata}));
         let api = self.client.api::<PersistentVolume>();
-        api.patch("", object, "status", &patch).await.map(drop)
+        api.patch("", volume, "status", &patch).await.map(drop)
     }
 }
 
@@ -307,54 +339,64 @@ impl VolumeMover {
 mod tests {
     use super::*;
 
-    fn helper(path: &str, task: MoveTask) -> serde_json::Value {
-        let order = MoveOrder {
-            id: "a1".into(),
-            volume: "pvc-1".into(),
-            path: path.into(),
-            task,
+    fn task(r#type: VolumeTaskType, id: &str) -> Task {
+        let spec = VolumeTaskSpec {
+            volume_name: "pvc-1".into(),
+            request_id: id.into(),
+            path: "/v/pvc-1".into(),
+            r#type,
+            ..VolumeTaskSpec::default()
         };
-        json!({"metadata": {"name": "helper", "annotations": {MoveOrder::KEY: order.to_text()}}})
+        Task {
+            spec,
+            ..Task::default()
+        }
     }
 
-    fn switched(state: MoveState) -> serde_json::Value {
+    fn volume(phase: MovePhase, state: MoveState) -> Option<Arc<PersistentVolume>> {
         let request = MoveRequest {
-            id: "a1".into(),
-            phase: MovePhase::Switched,
+            id: "a".into(),
+            phase,
             ..MoveRequest::default()
         };
         let annotations = json!({
             local_volumes::PROVISIONED_BY: local_volumes::PROVISIONER,
             MoveRequest::KEY: request.to_text(),
-            MoveStatus::KEY: json!({"id": "a1", "state": state}).to_string(),
+            MoveStatus::KEY: json!({"id": "a", "state": state}).to_string(),
         });
-        json!({"metadata": {"name": "pvc-1", "annotations": annotations}, "spec": {"local": {"path": "/v/pvc-1"}}})
+        let volume =
+            json!({"metadata": {"name": "pvc-1", "annotations": annotations}, "spec": {"local": {"path": "/v/pvc-1"}}});
+        PersistentVolume::from_value(volume).ok().map(Arc::new)
     }
 
     #[test]
     fn each_volume_gets_its_most_urgent_job() {
-        let task = MoveTask::Receive {
-            source: "n1".into(),
-            address: "192.0.2.1:10250".into(),
-            nonce: "n".into(),
-        };
-        let receive = helper("/v/pvc-1", task);
-        for (objects, expected) in [
-            (vec![receive.clone()], Some(JobKind::Receive)),
-            (
-                vec![receive.clone(), switched(MoveState::Verified)],
-                Some(JobKind::Install),
-            ),
-            (vec![receive.clone(), switched(MoveState::Installed)], None),
-            (
-                vec![helper("/v/pvc-1", MoveTask::RemoveSource), receive.clone()],
-                Some(JobKind::RemoveSource),
-            ),
-            (vec![helper("/home", MoveTask::RemoveSource)], None),
+        let receive = task(VolumeTaskType::Receive, "a");
+        let discard = task(VolumeTaskType::Discard, "a");
+        let remove = task(VolumeTaskType::RemoveSource, "a");
+        let mut helper = task(VolumeTaskType::Receive, "b");
+        helper.is_helper = true;
+        let mut removed = remove.clone();
+        removed.is_complete = true;
+        let mut remove_home = remove.clone();
+        remove_home.spec.path = "/home".into();
+        let leaving = volume(MovePhase::Stopping, MoveState::Verified);
+        let arriving = volume(MovePhase::Switched, MoveState::Verified);
+        let arrived = volume(MovePhase::Switched, MoveState::Installed);
+        for (volume, tasks, expected) in [
+            (&None, vec![&receive], Some((JobKind::Receive, "a"))),
+            (&arriving, vec![&receive], Some((JobKind::Install, "a"))),
+            (&arriving, vec![&discard], Some((JobKind::Install, "a"))),
+            (&arrived, vec![&receive], None),
+            (&None, vec![&remove, &receive], Some((JobKind::RemoveSource, "a"))),
+            (&None, vec![&removed, &receive], Some((JobKind::Receive, "a"))),
+            (&None, vec![&receive, &helper], Some((JobKind::Receive, "b"))),
+            (&leaving, vec![&remove], None),
+            (&None, vec![&remove_home], None),
         ] {
-            let decode = |object: &serde_json::Value| Arc::new(PersistentVolume::from_value(object.clone()).unwrap());
-            let jobs = wanted_jobs(&Vec::from_iter(objects.iter().map(decode)));
-            assert_eq!(jobs.get("pvc-1").map(|job| job.kind), expected, "{objects:?}");
+            let tasks = Vec::from_iter(tasks.into_iter().cloned());
+            let jobs = wanted_jobs(volume.as_slice(), &tasks);
+            assert_eq!(jobs.get("pvc-1").map(|job| (job.kind, &*job.id)), expected, "{tasks:?}");
         }
     }
 }

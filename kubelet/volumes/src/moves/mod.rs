@@ -3,17 +3,19 @@
 //! The target connects to the source's kubelet and asks for passes over the volume, each of which updates a copy in a
 //! staging directory. Once no pod can use the volume, a pass that finds no change proves that the copy is identical.
 //!
-//! `jobs` starts the work, `incoming` and `receiver` are the target, `outgoing` and `sender` are the source, `wire` is
-//! their protocol, `fence` keeps pods away, and `site` has the files next to the volume.
+//! `tasks` has the orders, `jobs` starts the work, `incoming` and `receiver` are the target, `outgoing` and `sender` are
+//! the source, `wire` is their protocol, `fence` keeps pods away, and `site` has the files next to the volume.
 
 mod connection;
 mod fence;
 mod incoming;
 mod jobs;
+mod legacy;
 mod outgoing;
 mod receiver;
 mod sender;
 mod site;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod wire;

@@ -5,7 +5,7 @@ use diagnosis::volume_fits_node;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::node::node_volumes::describe;
 use keelson_host::system::output;
-use local_volumes::moves::MoveOrder;
+use local_volumes::legacy::MoveOrder;
 use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 use volume_planning::moves::{MoveOptions, is_movable, plan};
