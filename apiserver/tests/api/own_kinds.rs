@@ -176,3 +176,25 @@ async fn definitions_take_the_permission_to_write_their_objects() {
         .await;
     assert_eq!(code, StatusCode::FORBIDDEN, "{body}");
 }
+
+/// The Node authorizer takes a task's node from its name.
+#[tokio::test(flavor = "multi_thread")]
+async fn volume_task_is_named_after_its_node() {
+    const TASKS: &str = "/apis/keelson.dev/v1/volumetasks";
+    let (_server, admin) = TestApiServer::start().await;
+    eventually(&admin, TASKS).await;
+    for (name, node, r#type, expected) in [
+        ("a.n1", "n1", "Discard", StatusCode::CREATED),
+        ("a.rack.n1", "rack.n1", "Discard", StatusCode::CREATED),
+        ("b.rack.n1", "n1", "Discard", StatusCode::UNPROCESSABLE_ENTITY),
+        ("b.n2", "n1", "Discard", StatusCode::UNPROCESSABLE_ENTITY),
+        ("b.n1", "n1", "Receive", StatusCode::UNPROCESSABLE_ENTITY),
+    ] {
+        let spec =
+            json!({"nodeName": node, "volumeName": "pvc-1", "requestID": "a", "path": "/v/pvc-1", "type": r#type});
+        let task =
+            json!({"apiVersion": "keelson.dev/v1", "kind": "VolumeTask", "metadata": {"name": name}, "spec": spec});
+        let (code, body) = admin.create(TASKS, task).await;
+        assert_eq!(code, expected, "{name}: {body}");
+    }
+}
