@@ -15,6 +15,7 @@ mod node;
 mod node_agent;
 mod operations;
 mod serving;
+pub mod volume_maintenance;
 
 use std::process::ExitCode;
 
@@ -71,6 +72,7 @@ fn start_features(context: &Context, configuration: watch::Receiver<Option<NodeC
     if context.node.raft_id.is_some() {
         operations::start(context);
         cluster_configuration::start(context);
+        volume_maintenance::start(context);
     }
     fencing::start(context);
     manifests::start(context);

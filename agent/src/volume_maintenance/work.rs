@@ -6,6 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use jiff::Timestamp;
+use keelson_host::backups::claims::LocalVolume;
+use keelson_host::backups::repositories::Repositories;
+use keelson_host::backups::verification::{self, Depth};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::volume_backups::{self, VolumeBackupAccess};
 use keelson_host::config::ClusterConfig;
@@ -16,10 +19,7 @@ use local_volumes::backup::{BackupStatus, Verification};
 use serde_json::json;
 use volume_backup::{RepositoryPath, Restic, ResticError, TRANSFER_STALL_LIMIT};
 
-use super::claims::LocalVolume;
-use super::repositories::Repositories;
 use super::retention;
-use super::verify::{self, Depth};
 
 /// After this time, the remaining repositories wait for the next day, on which they come first.
 const TIME_BUDGET: Duration = Duration::from_secs(8 * 3600);
@@ -36,7 +36,7 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const DELETED_CLAIMS: &str = "keelson-deleted-claims";
 
 /// `config` has its sealed keys.
-pub fn run(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
+pub(super) fn run(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
     let Some((settings, destination)) = config.volume_backups().zip(backup_destination(config)) else {
         return Ok(());
     };
@@ -113,13 +113,13 @@ impl Maintenance<'_> {
             .annotation::<Verification>()
             .is_some_and(|last| last.error.is_some());
         let depth = if has_failed { Depth::AllData } else { Depth::Daily };
-        let damage = match verify::check(&repository.restic, depth) {
+        let damage = match verification::check(&repository.restic, depth) {
             Err(error @ (ResticError::Locked(_) | ResticError::NotInstalled | ResticError::Io(_))) => {
                 return Err(error.into());
             }
             outcome => outcome.err(),
         };
-        match verify::record(self.api, volume, damage.as_ref()) {
+        match verification::record(self.api, volume, damage.as_ref()) {
             Err(error) if keelson_host::cluster::api::is_not_found(&error) => (),
             recorded => recorded?,
         }

@@ -213,7 +213,7 @@ fn daily_run(workstation: &Machine, server: &Machine, config: &str, list: &str) 
     assert!(run(workstation, "keelson apply -f cluster.yaml").contains("the next daily run deletes"));
     assert_eq!(run(server, list).lines().count(), 4);
 
-    run(server, "systemctl start keelson-backup");
+    run_daily_service(server);
     // The first of the day, and the newest. A third stays if the test runs at midnight.
     let kept = run(server, list);
     let days = std::collections::BTreeSet::from_iter(kept.lines().skip(1).map(|line| &line[10..20]));
@@ -225,8 +225,14 @@ fn daily_run(workstation: &Machine, server: &Machine, config: &str, list: &str) 
     run(
         server,
         "kubectl get -n kube-system configmap keelson-deleted-claims -o yaml |
-            sed -E 's/: \"20[0-9]{2}-/: \"2020-/' | kubectl replace --validate=false -f -
-        systemctl start keelson-backup",
+            sed -E 's/: \"20[0-9]{2}-/: \"2020-/' | kubectl replace --validate=false -f -",
     );
+    run_daily_service(server);
     assert!(!run(server, "keelson volume backups").contains("shop/yesterday"));
+}
+
+/// Returns when the agent has finished its part.
+fn run_daily_service(server: &Machine) {
+    run(server, "systemctl start keelson-backup");
+    wait_for(server, "test ! -e /var/lib/keelson/volume-maintenance", "");
 }

@@ -34,7 +34,7 @@ const REHEARSAL_DIRS: [&str; 3] = [VOLUMES_DIR, rehearsal::BACKUP_DIR, CONFIG_DI
 const DAEMON_USERS: [&str; 3] = ["kube-apiserver", "kube-scheduler", "kube-controller-manager"];
 
 /// Files and directories that are removed entirely.
-const OWNED_PATHS: [&str; 34] = [
+const OWNED_PATHS: [&str; 35] = [
     MIGRATION_DIR,
     MIGRATION_DROP_IN,
     // After a restore, it would make systemd catch up on a backup at once.
@@ -49,6 +49,7 @@ const OWNED_PATHS: [&str; 34] = [
     "/etc/systemd/system/keelson-config.service",
     "/var/lib/keelson/apply",
     "/var/lib/keelson/fencing",
+    keelson_host::backups::maintenance::REQUEST_FILE,
     "/etc/kubernetes/pki",
     "/etc/kubernetes/kubelet.yaml",
     "/etc/kubernetes/kube-proxy.yaml",

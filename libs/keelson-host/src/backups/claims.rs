@@ -5,24 +5,25 @@ use std::fmt;
 use anyhow::{Context, Result, ensure};
 use api::Object as _;
 use api::core::v1::{PersistentVolume, Pod};
-use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::workloads::claim_names;
 use local_volumes::restore::RestoreRequest;
 use local_volumes::{JsonAnnotation, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
 use volume_backup::RepositoryPath;
 
-pub(super) const VOLUMES: &str = "/api/v1/persistentvolumes";
+use crate::cluster::api::ApiClient;
+use crate::cluster::workloads::claim_names;
+
+pub const VOLUMES: &str = "/api/v1/persistentvolumes";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ClaimName {
+pub struct ClaimName {
     pub namespace: String,
     pub name: String,
 }
 
 impl ClaimName {
     /// `NAMESPACE/NAME`, or `NAME` in `default_namespace`.
-    pub(super) fn parse(text: &str, default_namespace: &str) -> Result<Self> {
+    pub fn parse(text: &str, default_namespace: &str) -> Result<Self> {
         let (namespace, name) = text.split_once('/').unwrap_or((default_namespace, text));
         ensure!(
             RepositoryPath::is_segment(namespace) && RepositoryPath::is_segment(name),
@@ -34,17 +35,17 @@ impl ClaimName {
         })
     }
 
-    pub(super) fn collection(&self) -> String {
+    pub fn collection(&self) -> String {
         format!("/api/v1/namespaces/{}/persistentvolumeclaims", self.namespace)
     }
 
     /// Null if the claim does not exist.
-    pub(super) async fn get(&self, api: &ApiClient) -> Result<Value> {
+    pub async fn get(&self, api: &ApiClient) -> Result<Value> {
         api.get_optional(&format!("{}/{}", self.collection(), self.name)).await
     }
 
     /// The pods that use the claim and have not terminated.
-    pub(super) async fn pods(&self, api: &ApiClient) -> Result<Vec<Pod>> {
+    pub async fn pods(&self, api: &ApiClient) -> Result<Vec<Pod>> {
         let mut pods = api
             .list(&format!("/api/v1/namespaces/{}/pods", self.namespace), "")
             .await?;
@@ -64,7 +65,7 @@ impl fmt::Display for ClaimName {
 
 /// A PersistentVolume of the built-in provisioner that has a claim.
 #[derive(Clone, Debug)]
-pub(super) struct LocalVolume {
+pub struct LocalVolume {
     pub object: PersistentVolume,
     pub name: String,
     pub node: String,
@@ -72,7 +73,7 @@ pub(super) struct LocalVolume {
 }
 
 impl LocalVolume {
-    pub(super) fn from_object(object: Value) -> Option<Self> {
+    pub fn from_object(object: Value) -> Option<Self> {
         let object = PersistentVolume::from_value(object).ok()?;
         object
             .annotations()
@@ -87,12 +88,12 @@ impl LocalVolume {
         })
     }
 
-    pub(super) async fn list(api: &ApiClient) -> Result<Vec<Self>> {
+    pub async fn list(api: &ApiClient) -> Result<Vec<Self>> {
         let volumes = api.list(VOLUMES, NODE_LABEL).await?;
         Ok(volumes.into_iter().filter_map(Self::from_object).collect())
     }
 
-    pub(super) async fn of_claim(api: &ApiClient, name: &ClaimName) -> Result<Self> {
+    pub async fn of_claim(api: &ApiClient, name: &ClaimName) -> Result<Self> {
         let claim = name.get(api).await?;
         ensure!(!claim.is_null(), "the PersistentVolumeClaim {name} does not exist");
         let volume_name = claim["spec"]["volumeName"]
@@ -105,35 +106,35 @@ impl LocalVolume {
         volume.with_context(|| format!("the PersistentVolumeClaim {name} is not bound to a volume of {PROVISIONER}"))
     }
 
-    pub(super) async fn reload(&self, api: &ApiClient) -> Result<Self> {
+    pub async fn reload(&self, api: &ApiClient) -> Result<Self> {
         let volume = Self::from_object(api.get(&self.path()).await?);
         volume.with_context(|| format!("the PersistentVolume {} has lost its claim", self.name))
     }
 
-    pub(super) fn path(&self) -> String {
+    pub fn path(&self) -> String {
         format!("{VOLUMES}/{}", self.name)
     }
 
-    pub(super) fn claim(&self) -> ClaimName {
+    pub fn claim(&self) -> ClaimName {
         ClaimName {
             namespace: self.repository.namespace.clone(),
             name: self.repository.claim.clone(),
         }
     }
 
-    pub(super) fn is_bound(&self) -> bool {
+    pub fn is_bound(&self) -> bool {
         self.object.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
     }
 
-    pub(super) fn annotation<A: JsonAnnotation>(&self) -> Option<A> {
+    pub fn annotation<A: JsonAnnotation>(&self) -> Option<A> {
         A::from_annotations(self.object.annotations())
     }
 
-    pub(super) fn pending_restore(&self) -> Option<RestoreRequest> {
+    pub fn pending_restore(&self) -> Option<RestoreRequest> {
         RestoreRequest::pending(self.object.annotations())
     }
 
-    pub(super) async fn annotate(&self, api: &ApiClient, key: &str, value: &str) -> Result<()> {
+    pub async fn annotate(&self, api: &ApiClient, key: &str, value: &str) -> Result<()> {
         let patch = json!({"metadata": {"uid": self.object.uid(), "annotations": {key: value}}});
         api.patch(&self.path(), &patch).await.map(drop)
     }

@@ -5,17 +5,17 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use keelson_api::volume_backup::{StoredBackup, VolumeMode};
-use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::volume_backups::{self, VolumeBackupAccess};
-use keelson_host::config::backup::S3Settings;
-use keelson_host::config::volume_backup::{backup_destination, node_backup_settings};
-use keelson_host::config::{ClusterConfig, HttpProxy};
-use keelson_host::system::{block_on, host, output};
 use tempfile::TempDir;
 use volume_backup::{Destination, RepositoryPath, Restic, ResticError, Snapshot, VolumeDescription};
 
 use super::claims::ClaimName;
-use crate::backup::S3Client;
+use super::s3::S3Client;
+use crate::cluster::api::ApiClient;
+use crate::cluster::volume_backups::{self, VolumeBackupAccess};
+use crate::config::backup::S3Settings;
+use crate::config::volume_backup::{backup_destination, node_backup_settings};
+use crate::config::{ClusterConfig, HttpProxy};
+use crate::system::{block_on, host, output};
 
 /// `/tmp` is often in memory.
 const SCRATCH_PARENT: &str = "/var/tmp";
@@ -24,14 +24,14 @@ const ABSENT_LOCK: &str = "_/_/_/locks/access-check";
 
 /// A backup that can be restored.
 #[derive(Clone, Debug)]
-pub(super) struct RestorePoint {
+pub struct RestorePoint {
     pub repository: RepositoryPath,
     pub snapshot: Snapshot,
     pub volume: VolumeDescription,
 }
 
 impl RestorePoint {
-    pub(super) fn stored(&self) -> StoredBackup {
+    pub fn stored(&self) -> StoredBackup {
         StoredBackup {
             repository: self.repository.to_string(),
             id: self.snapshot.id.clone(),
@@ -45,30 +45,30 @@ impl RestorePoint {
     }
 }
 
-pub(super) struct Repositories {
+pub struct Repositories {
     access: VolumeBackupAccess,
 }
 
 /// Removes restic's cache when it is dropped.
-pub(super) struct OpenRepository {
+pub struct OpenRepository {
     pub restic: Restic,
     _scratch: TempDir,
 }
 
 impl Repositories {
-    pub(super) fn new(access: VolumeBackupAccess) -> Self {
+    pub fn new(access: VolumeBackupAccess) -> Self {
         Self { access }
     }
 
-    pub(super) fn of_cluster(api: &ApiClient) -> Result<Self> {
+    pub fn of_cluster(api: &ApiClient) -> Result<Self> {
         Ok(Self::new(block_on(volume_backups::read(api))??))
     }
 
-    pub(super) fn url(&self, path: &RepositoryPath) -> String {
+    pub fn url(&self, path: &RepositoryPath) -> String {
         self.access.destination.url(path)
     }
 
-    pub(super) fn open(&self, path: &RepositoryPath) -> Result<OpenRepository> {
+    pub fn open(&self, path: &RepositoryPath) -> Result<OpenRepository> {
         let parent = std::env::var_os("TMPDIR").unwrap_or(SCRATCH_PARENT.into());
         let mut builder = tempfile::Builder::new();
         builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
@@ -81,11 +81,11 @@ impl Repositories {
     }
 
     /// Call this before taking an exclusive lock. One that stays would end the repository's backups.
-    pub(super) fn check_can_unlock(&self) -> Result<()> {
+    pub fn check_can_unlock(&self) -> Result<()> {
         check_can_unlock(&self.access.destination)
     }
 
-    pub(super) fn all(&self) -> Result<Vec<RepositoryPath>> {
+    pub fn all(&self) -> Result<Vec<RepositoryPath>> {
         let mut paths = Vec::new();
         for namespace in self.subdirectories("")? {
             for name in self.subdirectories(&format!("{namespace}/"))? {
@@ -97,14 +97,14 @@ impl Repositories {
     }
 
     /// One for each claim that has had this name.
-    pub(super) fn of_claim(&self, claim: &ClaimName) -> Result<Vec<RepositoryPath>> {
+    pub fn of_claim(&self, claim: &ClaimName) -> Result<Vec<RepositoryPath>> {
         let uids = self.subdirectories(&format!("{claim}/"))?;
         let path = |uid: &String| RepositoryPath::new(&claim.namespace, &claim.name, uid);
         Ok(uids.iter().filter_map(path).collect())
     }
 
     /// Oldest first. Empty if the repository does not exist.
-    pub(super) fn points_in(&self, path: &RepositoryPath) -> Result<Vec<RestorePoint>> {
+    pub fn points_in(&self, path: &RepositoryPath) -> Result<Vec<RestorePoint>> {
         let snapshots = match self.open(path)?.restic.snapshots() {
             Err(ResticError::NoRepository) => Vec::new(),
             snapshots => snapshots.with_context(|| self.url(path))?,
@@ -120,7 +120,7 @@ impl Repositories {
     }
 
     /// Oldest first. A repository that cannot be read is an error only if it is `current`'s or the only one.
-    pub(super) fn points_of(&self, claim: &ClaimName, current: Option<&RepositoryPath>) -> Result<Vec<RestorePoint>> {
+    pub fn points_of(&self, claim: &ClaimName, current: Option<&RepositoryPath>) -> Result<Vec<RestorePoint>> {
         let paths = self.of_claim(claim)?;
         let mut points = Vec::new();
         for path in &paths {
@@ -134,7 +134,7 @@ impl Repositories {
         Ok(points)
     }
 
-    pub(super) fn delete(&self, path: &RepositoryPath) -> Result<()> {
+    pub fn delete(&self, path: &RepositoryPath) -> Result<()> {
         match &self.access.destination {
             Destination::Directory(directory) => delete_directory(&Path::new(directory).join(path.to_string())),
             Destination::S3(s3) => {

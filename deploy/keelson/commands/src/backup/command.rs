@@ -83,7 +83,7 @@ pub fn run(arguments: BackupArguments) -> Result<()> {
             };
             schedule::record_run(&outcome);
             outcome?;
-            if is_daily_run && let Err(error) = configured::maintain_volume_backups() {
+            if is_daily_run && let Err(error) = configured::request_volume_maintenance() {
                 let outcome = Err(error
                     .context("the cluster is backed up, but the backups of its volumes were not verified and pruned"));
                 schedule::record_run(&outcome);

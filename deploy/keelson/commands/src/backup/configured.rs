@@ -4,6 +4,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
+use keelson_host::backups::s3::read_settings;
+use keelson_host::backups::{maintenance, repositories};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::{nodes, volume_backups};
 use keelson_host::config::ClusterConfig;
@@ -16,7 +18,6 @@ use super::record;
 use super::s3::S3Folder;
 use super::schedule;
 use super::take::{self, BackupJob};
-use crate::volume;
 
 fn job_for(settings: BackupSettings, config: &ClusterConfig) -> BackupJob {
     let open =
@@ -65,8 +66,20 @@ pub(super) fn publish_volume_settings() -> Result<()> {
     ))?
 }
 
-pub(super) fn maintain_volume_backups() -> Result<()> {
-    load()?.map_or(Ok(()), |(api, config)| volume::maintenance::run(&api, &config))
+/// Leaves the verification and pruning to the agent.
+pub(super) fn request_volume_maintenance() -> Result<()> {
+    let has_volume_backups = load()?.is_some_and(|(_, config)| config.volume_backups().is_some());
+    // The work runs in a unit that cannot enter a rehearsal's network namespace.
+    if !has_volume_backups || rehearsal::is_active() {
+        return Ok(());
+    }
+    let taken = schedule::read_record()?.and_then(|record| record.taken);
+    maintenance::request(taken.context("the backup is not recorded in the cluster")?)?;
+    output::line(format_args!(
+        "keelson-agent now verifies and prunes the backups of volumes; see `journalctl -u {}`",
+        maintenance::UNIT
+    ));
+    Ok(())
 }
 
 /// As far as this node knows without the API.
@@ -93,7 +106,7 @@ pub fn check_destination(config: &ClusterConfig) -> Result<()> {
     remote
         .context("backup.s3Config")?
         .map_or(Ok(()), |remote| remote.list().map(drop).context("backup.s3"))?;
-    volume::check_access(config)
+    repositories::check_access(config)
 }
 
 /// Also protects the backups that `keelson backup enable` has set up.
@@ -129,7 +142,7 @@ pub fn check_change(old: &ClusterConfig, new: &ClusterConfig) -> Result<()> {
             if let (Some(url), Some(file)) = (own("--s3"), own("--s3-config")) {
                 let remote = S3Folder::new(
                     url.parse().map_err(anyhow::Error::msg)?,
-                    super::s3::read_settings(file.as_ref())?,
+                    read_settings(file.as_ref())?,
                     new.effective_proxy(),
                 )?;
                 remote

@@ -21,8 +21,7 @@ mod take;
 mod volume_download;
 
 pub use command::{BackupArguments, run};
+pub use keelson_host::backups::SERVICE;
 pub use restore::{RestoreArguments, restore};
 pub(crate) use retention::timestamp;
-pub(crate) use s3::S3Client;
-pub use schedule::SERVICE;
 pub(crate) use schedule::own_settings;

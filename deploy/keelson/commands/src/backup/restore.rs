@@ -36,7 +36,7 @@ use crate::{manifests, setup};
 const PARTIAL_SNAPSHOT_FILE: &str = "restore.part";
 /// In stop order. A backup that waits for the API would displace an older one before the restore has been verified.
 const CONTROL_PLANE_UNITS: [&str; 4] = [
-    schedule::SERVICE,
+    super::SERVICE,
     "kube-controller-manager",
     "kube-scheduler",
     "kube-apiserver",

@@ -1,12 +1,10 @@
 //! Backups in S3-compatible storage.
 
-mod client;
-mod settings;
-
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use keelson_host::backups::s3::{S3Client, read_settings};
 use keelson_host::config::HttpProxy;
 use keelson_host::config::backup::{S3Settings, S3Url};
 use keelson_host::node::files;
@@ -14,8 +12,6 @@ use keelson_host::system::{block_on, output};
 use tempfile::NamedTempFile;
 
 use super::retention;
-pub use client::S3Client;
-pub use settings::read_settings;
 
 const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
 /// `/tmp` is often in memory.

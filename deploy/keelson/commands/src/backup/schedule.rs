@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
+use keelson_host::backups::{SERVICE, runs_in};
 use keelson_host::config::arguments;
 use keelson_host::node;
 use keelson_host::node::services::{BACKUP_TIMER, BACKUP_TIMER_MARK};
@@ -16,7 +17,6 @@ use super::record::{self, BackupRecord};
 use super::s3::S3Arguments;
 use super::{configured, take};
 
-pub const SERVICE: &str = "keelson-backup.service";
 /// About half an hour in all.
 const RETRY_DELAY_SECONDS: [u64; 8] = [5, 15, 30, 60, 120, 300, 600, 600];
 /// Environment file with extra flags for the service.
@@ -212,7 +212,7 @@ pub(super) fn resume(taken: Timestamp) -> Result<String> {
 
 /// Whether this process is the daily service. A flag would be missing from the units that older releases installed.
 pub(super) fn is_service() -> bool {
-    fs::read_to_string("/proc/self/cgroup").is_ok_and(|cgroups| cgroups.contains(SERVICE))
+    runs_in(SERVICE)
 }
 
 /// Lets the service outlast an API outage, such as when the timer catches up on a backup at boot.

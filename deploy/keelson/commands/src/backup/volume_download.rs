@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use keelson_host::backups::s3::read_settings;
 use keelson_host::config::ClusterConfig;
 use keelson_host::config::backup::S3Url;
 use keelson_host::config::volume_backup::backup_destination;
@@ -39,7 +40,7 @@ impl VolumeSource {
             Some(Destination::S3(s3)) => s3,
         };
         let configured = config.backup.clone().and_then(|backup| backup.s3_config);
-        let settings = s3_config.map(super::s3::read_settings).transpose()?.or(configured);
+        let settings = s3_config.map(read_settings).transpose()?.or(configured);
         let url = S3Url {
             bucket: s3.bucket,
             prefix: s3.prefix,

@@ -18,7 +18,13 @@ const COMMAND_TIMEOUT_SECONDS: &str = "20";
 const MAX_FILE_SIZE: u64 = 1 << 20;
 const PKI_DIR: &str = "/etc/kubernetes/pki";
 /// The units that run the `keelson` executable.
-const SERVICES: [&str; 4] = ["keelson-backup", "keelson-config", "keelson-manifests", "keelson-renew"];
+const SERVICES: [&str; 5] = [
+    "keelson-backup",
+    "keelson-config",
+    "keelson-manifests",
+    "keelson-renew",
+    "keelson-volume-maintenance",
+];
 
 pub struct BundleFile {
     /// Its path in the bundle.

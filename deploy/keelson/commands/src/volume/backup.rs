@@ -5,16 +5,16 @@ use jiff::Timestamp;
 use keelson_api::volume_backup::{VolumeBackupSpec, VolumeBackupStatus};
 use keelson_api::volume_operation::NODE_ERROR;
 use keelson_api::volume_restore::BackupSource;
+use keelson_host::backups::claims::{ClaimName, LocalVolume};
+use keelson_host::backups::repositories::Repositories;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::volume_backups;
 use keelson_host::system::{block_on, output, report};
 use local_volumes::backup::BackupStatus;
 use serde_json::json;
 
-use super::claims::{ClaimName, LocalVolume};
 use super::format;
 use super::operation::{Followed, POLL_INTERVAL, TTL_SECONDS};
-use super::repositories::Repositories;
 
 pub(super) fn back_up_now(api: &ApiClient, claim: &str) -> Result<()> {
     let claim = ClaimName::parse(claim, &api.namespace)?;

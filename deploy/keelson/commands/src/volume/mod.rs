@@ -1,25 +1,19 @@
 //! `keelson volume`: persistent volumes and their data.
 
 mod backup;
-mod claims;
 mod format;
 pub(super) mod list;
-pub(crate) mod maintenance;
 mod moves;
 pub(crate) mod node_removal;
 mod operation;
 mod relocate;
-mod repositories;
 mod restore;
-mod retention;
 mod stuck;
 mod verify;
 
 use anyhow::Result;
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::system::block_on;
-
-pub(crate) use repositories::check_access;
 
 #[derive(clap::Args)]
 pub struct VolumeArguments {
@@ -52,16 +46,20 @@ enum VolumeCommand {
     List(list::ListArguments),
     /// Move a claim's volume to another node, and stop its pods only for the last changes.
     Move(relocate::MoveArguments),
+    /// Verify and prune the backups, if the daily backup has asked for it. Started by keelson-agent.
+    #[command(hide = true)]
+    Maintain,
 }
 
 pub fn run(arguments: &VolumeArguments) -> Result<()> {
-    let api = arguments.kubeconfig.client()?;
+    let api = || arguments.kubeconfig.client();
     match &arguments.command {
-        VolumeCommand::Backup { claim } => backup::back_up_now(&api, claim),
-        VolumeCommand::Backups { claim } => backup::list(&api, claim.as_deref()),
-        VolumeCommand::Restore(arguments) => restore::run(&api, arguments),
-        VolumeCommand::Verify { claim } => verify::run(&api, claim),
-        VolumeCommand::List(arguments) => block_on(list::run(&api, arguments))?,
-        VolumeCommand::Move(arguments) => relocate::run(&api, arguments),
+        VolumeCommand::Backup { claim } => backup::back_up_now(&api()?, claim),
+        VolumeCommand::Backups { claim } => backup::list(&api()?, claim.as_deref()),
+        VolumeCommand::Restore(arguments) => restore::run(&api()?, arguments),
+        VolumeCommand::Verify { claim } => verify::run(&api()?, claim),
+        VolumeCommand::List(arguments) => block_on(list::run(&api()?, arguments))?,
+        VolumeCommand::Maintain => keelson_agent::volume_maintenance::run(),
+        VolumeCommand::Move(arguments) => relocate::run(&api()?, arguments),
     }
 }

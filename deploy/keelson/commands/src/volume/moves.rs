@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result, ensure};
 use api::{Object, ObjectKey};
 use keelson_api::volume_move::{MoveStep, TOO_LATE_TO_CANCEL, VolumeMoveSpec, VolumeMoveStatus};
 use keelson_api::volume_operation::{Phase, Summary};
+use keelson_host::backups::claims::VOLUMES;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::system::output;
 use serde_json::json;
 use volume_planning::moves::{ClusterObjects, PlannedMove};
 
-use super::claims::VOLUMES;
 use super::operation::{Followed, POLL_INTERVAL, TTL_SECONDS};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use diagnosis::volume_fits_node;
+use keelson_host::backups::claims::VOLUMES;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::node::node_volumes::describe;
 use keelson_host::system::output;
@@ -10,7 +11,6 @@ use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER
 use serde_json::{Value, json};
 use volume_planning::moves::{MoveOptions, is_movable, plan};
 
-use super::claims::VOLUMES;
 use super::moves;
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";

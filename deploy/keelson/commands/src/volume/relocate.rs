@@ -2,11 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use api::{Object as _, ObjectKey};
+use keelson_host::backups::claims::ClaimName;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::system::{block_on, output};
 use volume_planning::moves::{ClusterObjects, MoveOptions, plan};
 
-use super::claims::ClaimName;
 use super::moves;
 
 #[derive(clap::Args)]

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use daemon::http_client::{PooledHttpClient, ResponseLimits, system_roots, tls_config_with_roots, tls_error};
 use http_body_util::Full;
 use hyper::{Request, Response};
-use keelson_host::config::backup::S3Settings;
 use md5::{Digest, Md5};
 use roxmltree::{Document, Node};
 use rustls::pki_types::CertificateDer;
@@ -20,9 +19,10 @@ use rustls::{ClientConfig, RootCertStore};
 use rusty_s3::{Bucket, Credentials, S3Action};
 use webproxy::{ProxyConnector, WebProxy};
 
-use crate::backup::schedule;
+use crate::backups::{SERVICE, maintenance, runs_in};
+use crate::config::backup::S3Settings;
 
-/// Only the daily service takes the last three, because an operator would rather see the error.
+/// Only the daily services take the last three, because an operator would rather see the error.
 const RETRY_DELAY_SECONDS: [u64; 5] = [1, 4, 15, 60, 180];
 /// S3 allows 10,000 parts.
 const PART_BYTES: u64 = 8 << 20;
@@ -65,7 +65,7 @@ impl S3Client {
     }
 
     /// The objects directly under `prefix`, without it, and their sizes.
-    pub(super) async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
+    pub async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
         let object = |entry: Node<'_, '_>| {
             let name = child_text(entry, "Key")?.strip_prefix(prefix)?;
             Some((name.to_owned(), child_text(entry, "Size")?.parse().ok()?))
@@ -89,7 +89,7 @@ impl S3Client {
     }
 
     /// The same, with their sizes.
-    pub(super) async fn objects_below(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
+    pub async fn objects_below(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
         let object = |entry: Node<'_, '_>| {
             // A URL would resolve `..`, and so name an object outside the prefix.
             let is_inside = |key: &&str| key.starts_with(prefix) && !key.contains("..");
@@ -130,7 +130,7 @@ impl S3Client {
     }
 
     /// The object appears whole or not at all.
-    pub(super) async fn put(&self, key: &str, mut file: File) -> Result<()> {
+    pub async fn put(&self, key: &str, mut file: File) -> Result<()> {
         let credentials = Some(&self.credentials);
         if file.metadata()?.len() <= PART_BYTES {
             return self
@@ -180,7 +180,7 @@ impl S3Client {
         self.send(complete.clone(), complete.body().into()).await.map(drop)
     }
 
-    pub(super) async fn get(&self, key: &str, Range { start, end }: Range<u64>) -> Result<Bytes> {
+    pub async fn get(&self, key: &str, Range { start, end }: Range<u64>) -> Result<Bytes> {
         let mut action = self.bucket.get_object(Some(&self.credentials), key);
         action
             .headers_mut()
@@ -218,7 +218,7 @@ impl S3Client {
             size: MAX_RESPONSE_BYTES,
         };
         let http = PooledHttpClient::with_proxy(self.tls.clone(), self.connector.clone(), limits);
-        let retries = if schedule::is_service() {
+        let retries = if runs_in(SERVICE) || runs_in(maintenance::UNIT) {
             RETRY_DELAY_SECONDS.len()
         } else {
             2

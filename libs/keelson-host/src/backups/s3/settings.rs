@@ -4,8 +4,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result, anyhow};
 use hyper::Uri;
-use keelson_host::config::backup::S3Settings;
 use rusty_s3::{Bucket, UrlStyle};
+
+use crate::config::backup::S3Settings;
 
 pub fn read_settings(path: &Path) -> Result<S3Settings> {
     let mut settings: S3Settings = daemon::config::deserialize_strict(daemon::config::load_value(path)?)
@@ -45,7 +46,7 @@ pub(super) fn bucket(settings: &S3Settings, name: &str) -> Result<Bucket> {
 
 #[cfg(test)]
 mod tests {
-    use keelson_host::config::backup::S3Url;
+    use crate::config::backup::S3Url;
 
     use super::*;
 

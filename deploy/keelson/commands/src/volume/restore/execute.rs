@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use keelson_api::volume_operation::{NODE_ERROR, Phase};
 use keelson_api::volume_restore::{RestoreStep, VolumeRestoreSpec, VolumeRestoreStatus};
+use keelson_host::backups::claims::{ClaimName, LocalVolume};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::workloads::has_condition;
 use keelson_host::system::output;
@@ -16,7 +17,6 @@ use serde_json::json;
 
 use super::legacy;
 use super::plan::{Restore, is_restored_volume_name};
-use crate::volume::claims::{ClaimName, LocalVolume};
 use crate::volume::format;
 use crate::volume::operation::Followed;
 

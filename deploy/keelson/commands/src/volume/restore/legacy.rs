@@ -3,14 +3,13 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use api::Object as _;
 use hyper::Method;
+use keelson_host::backups::claims::{ClaimName, LocalVolume};
 use keelson_host::cluster::api::{ApiClient, JSON, status_code};
 use keelson_host::cluster::workloads::has_condition;
 use keelson_host::system::output;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::restore::{ORIGIN_ANNOTATION, RestoreRequest, RestoreStatus};
 use serde_json::{Value, json};
-
-use crate::volume::claims::{ClaimName, LocalVolume};
 
 /// The kubelet's reports cause conflicts.
 const MAX_CONFLICTS: usize = 10;

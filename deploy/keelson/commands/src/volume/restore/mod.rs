@@ -10,6 +10,8 @@ use anyhow::{Context, Result, bail, ensure};
 use api::Object as _;
 use api::storage::v1::StorageClass;
 use jiff::Timestamp;
+use keelson_host::backups::claims::{ClaimName, LocalVolume, VOLUMES};
+use keelson_host::backups::repositories::{Repositories, RestorePoint};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::workloads::has_condition;
 use keelson_host::system::{block_on, output};
@@ -18,8 +20,6 @@ use local_volumes::restore::ExistingData;
 use local_volumes::state::CREATED_CONDITION;
 use volume_planning::restore::{check_class, check_fits};
 
-use super::claims::{ClaimName, LocalVolume, VOLUMES};
-use super::repositories::{Repositories, RestorePoint};
 use placement::Placement;
 use plan::{PointChoice, Restore, Target};
 

@@ -7,10 +7,9 @@ use anyhow::{Context, Result};
 use api::Object as _;
 use api::core::v1::{Node, TopologySelectorLabelRequirement, TopologySelectorTerm};
 use api::storage::v1::StorageClass;
+use keelson_host::backups::claims::LocalVolume;
 use keelson_host::cluster::api::ApiClient;
 use volume_planning::restore::{directory_on, is_ready};
-
-use crate::volume::claims::LocalVolume;
 
 pub(super) struct Placement {
     nodes: BTreeMap<String, Node>,

@@ -5,6 +5,8 @@ use api::Object as _;
 use api::core::v1::Pod;
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::volume_restore::{Overwrite, RestoreSource, VolumeRestoreSpec};
+use keelson_host::backups::claims::{ClaimName, LocalVolume};
+use keelson_host::backups::repositories::RestorePoint;
 use local_volumes::restore::{ExistingData, RestoreRequest};
 use serde_json::Value;
 use volume_backup::{RepositoryPath, Snapshot};
@@ -13,10 +15,8 @@ use volume_planning::restore::{
 };
 
 use super::placement::Placement;
-use crate::volume::claims::{ClaimName, LocalVolume};
 use crate::volume::format;
 use crate::volume::operation::TTL_SECONDS;
-use crate::volume::repositories::RestorePoint;
 
 /// A backup that is further in the future would otherwise be the newest for ever.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);

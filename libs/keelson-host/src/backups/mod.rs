@@ -1,0 +1,15 @@
+//! The backup location, and the repositories of local volumes in it.
+
+pub mod claims;
+pub mod maintenance;
+pub mod repositories;
+pub mod s3;
+pub mod verification;
+
+/// The unit of the daily backup.
+pub const SERVICE: &str = "keelson-backup.service";
+
+/// Whether this process belongs to the systemd unit.
+pub fn runs_in(unit: &str) -> bool {
+    std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|cgroups| cgroups.contains(unit))
+}

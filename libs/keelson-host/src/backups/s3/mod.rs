@@ -1,0 +1,7 @@
+//! Access to a bucket.
+
+mod client;
+mod settings;
+
+pub use client::S3Client;
+pub use settings::read_settings;
