@@ -42,6 +42,7 @@ mod traffic;
 mod virtual_machine;
 mod volume_backup;
 mod volume_move;
+mod volume_upgrade;
 
 use std::fs;
 use std::path::{Path, PathBuf};

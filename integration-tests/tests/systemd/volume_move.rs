@@ -6,7 +6,7 @@ use crate::packages::MarkedBuilds;
 
 pub const PAGE: &str = "docs/storage/move.md";
 const APPLY: &str = "keelson apply -f cluster.yaml";
-const DATABASE: &str = "apiVersion: apps/v1
+pub const DATABASE: &str = "apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: db, namespace: shop}
 spec:
@@ -20,7 +20,7 @@ spec:
   - metadata: {name: data}
     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}";
 const READ: &str = "cat /var/lib/keelson/volumes/pvc-*/file";
-const PLACEMENT: &str = "kubectl get -n shop pod db-0 -o 'jsonpath={.status.phase} on {.spec.nodeName}'";
+pub const PLACEMENT: &str = "kubectl get -n shop pod db-0 -o 'jsonpath={.status.phase} on {.spec.nodeName}'";
 
 #[test]
 fn volume_moves_to_a_node_and_back_when_that_is_removed() {
