@@ -158,7 +158,7 @@ async fn synchronize(context: &Context, api: &ApiClient, object: &ClusterConfigu
         Decision::Postpone => {
             let message = "another change is unfinished; see `keelson status`";
             report(context, object, None, State::Waiting, message).await?;
-            return Ok(RETRY_INTERVAL);
+            return Ok(next_look(object));
         }
         Decision::Export => {
             let object = export(api, Some(object), revision).await?;
@@ -184,10 +184,21 @@ async fn synchronize(context: &Context, api: &ApiClient, object: &ClusterConfigu
     )
     .await?;
     Ok(if state == State::Waiting {
-        RETRY_INTERVAL
+        next_look(object)
     } else {
         RESYNC_INTERVAL
     })
+}
+
+/// Backs off while the object stays unready, because a look may call the backup server.
+fn next_look(object: &ClusterConfiguration) -> Duration {
+    let unready = object
+        .status
+        .conditions
+        .get(READY)
+        .filter(|_| !object.status.conditions.is_true(READY));
+    let waited = unready.map(|condition| Timestamp::now().duration_since(condition.last_transition_time.0));
+    (waited.unwrap_or_default().unsigned_abs() / 4).clamp(RETRY_INTERVAL, RESYNC_INTERVAL)
 }
 
 /// Deletes the Secrets of an interrupted `keelson config apply`. Returns whether the spec has the digests of their values.

@@ -2,14 +2,15 @@
 
 use anyhow::{Context, Result, ensure};
 use keelson_api::cluster_configuration::{ClusterConfigurationSpec, SecretValue};
+use keelson_host::backups::check_destination;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_store::{StoredConfig, digest};
 use keelson_host::cluster::{backup_record, config_objects, config_resource, config_staging, volume_backups};
 use keelson_host::config::resource::{self, SecretValues};
 use keelson_host::config::{ClusterConfig, diff};
-use keelson_host::node::rehearsal;
 use serde_json::Value;
 
+use crate::context::join;
 use crate::manifests;
 
 /// A mistake that only another spec corrects.
@@ -48,9 +49,6 @@ pub(super) async fn change(
     }
     let check = || {
         let new = resource::join(&spec.settings, &values)?.check(Some(&old))?;
-        if let Some(backup) = &new.backup {
-            rehearsal::check_backup_folder(backup.folder.as_ref())?;
-        }
         manifests::check(&new.manifests).map(|()| new)
     };
     let new = check().map_err(|error| InvalidSpec(format!("{error:#}")))?;
@@ -71,6 +69,10 @@ pub(super) async fn change(
             "backup: {} has settings from `keelson backup enable`; run `keelson config apply` there to have them compared, or first `keelson backup disable`",
             record.machine
         );
+    }
+    if (&old.backup, &old.proxy) != (&new.backup, &new.proxy) {
+        let config = new.clone();
+        join(tokio::task::spawn_blocking(move || check_destination(&config))).await?;
     }
     config_staging::check_nodes(api, &revision.config, &new).await?;
     let mut losses = diff::losses(&managed, &new);

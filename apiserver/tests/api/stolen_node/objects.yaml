@@ -141,11 +141,6 @@
     spec:action: {id: a, type: Reboot, operation: a}
     status:configuration: {revision: a}
     status:lastAction: {id: a}
-- path: /apis/keelson.dev/v1/clusterconfigurations
-  object: {apiVersion: keelson.dev/v1, kind: ClusterConfiguration, metadata: {name: cluster}, spec: {}}
-  changes:
-    spec:fastFailover: true
-    status:revision: a
 - path: /apis/keelson.dev/v1/nodeoperations
   object: {apiVersion: keelson.dev/v1, kind: NodeOperation, metadata: {name: NODE}, spec: {type: Reboot, reboot: {nodes: [NODE]}}}
   changes:

@@ -1,10 +1,13 @@
 //! The backup location, and the repositories of local volumes in it.
 
 pub mod claims;
+mod destination;
 pub mod maintenance;
 pub mod repositories;
 pub mod s3;
 pub mod verification;
+
+pub use destination::check_destination;
 
 /// The unit of the daily backup.
 pub const SERVICE: &str = "keelson-backup.service";

@@ -241,7 +241,7 @@ fn check_can_unlock(destination: &Destination) -> Result<()> {
 }
 
 /// Refuses settings with which no volume could be backed up.
-pub fn check_access(config: &ClusterConfig) -> Result<()> {
+pub(super) fn check_access(config: &ClusterConfig) -> Result<()> {
     ensure!(
         config.volume_backups().is_none() || host::find_program("restic").is_some(),
         "backup.volumes: restic is not installed; install the package restic on every node"

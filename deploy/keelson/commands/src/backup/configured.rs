@@ -4,8 +4,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
+pub use keelson_host::backups::check_destination;
 use keelson_host::backups::s3::read_settings;
-use keelson_host::backups::{maintenance, repositories};
+use keelson_host::backups::maintenance;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::{nodes, volume_backups};
 use keelson_host::config::ClusterConfig;
@@ -89,24 +90,6 @@ pub fn is_set() -> bool {
 
 pub(super) fn has_enabled_timer() -> bool {
     Path::new(services::BACKUP_TIMER_MARK).exists()
-}
-
-/// Keeps a typo from replacing settings that work.
-pub fn check_destination(config: &ClusterConfig) -> Result<()> {
-    let Some(settings) = config.backup.clone() else {
-        return Ok(());
-    };
-    let BackupJob { folder, remote, .. } = job_for(settings, config);
-    rehearsal::check_backup_folder(&folder)?;
-    let closest = folder
-        .ancestors()
-        .find(|directory| directory.exists())
-        .unwrap_or(&folder);
-    tempfile::tempfile_in(closest).with_context(|| format!("backup.folder: cannot write to {}", closest.display()))?;
-    remote
-        .context("backup.s3Config")?
-        .map_or(Ok(()), |remote| remote.list().map(drop).context("backup.s3"))?;
-    repositories::check_access(config)
 }
 
 /// Also protects the backups that `keelson backup enable` has set up.
