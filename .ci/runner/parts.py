@@ -232,7 +232,7 @@ FULL: dict[str, Part] = {
         ),
         ignored=True,
         files=HOST_TESTS,
-        covers=(*HOST_CRATES, "apiserver/raft", "apiserver/store", "deploy", "proto"),
+        covers=(*HOST_CRATES, "apiserver/raft", "apiserver/store", "deploy", "libs/local-volumes", "proto"),
     ),
     "migration": Part(
         MIGRATION,
