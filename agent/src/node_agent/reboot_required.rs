@@ -27,7 +27,9 @@ pub(super) fn start(context: &Context) -> watch::Receiver<Option<bool>> {
             let stamps = FILES.map(modified);
             if seen.replace(stamps) != Some(stamps) {
                 sender.send_replace(None);
-                let ask = || host::run("sh", &["-c", reboot::IS_REQUIRED_SCRIPT]);
+                // dnf can need much memory, and must not inherit the agent's protection from the OOM killer.
+                let script = format!("echo 0 >/proc/self/oom_score_adj\n{}", reboot::IS_REQUIRED_SCRIPT);
+                let ask = move || host::run("sh", &["-c", &script]);
                 let answer = blocking("need for a reboot", ask).await;
                 sender.send_replace(Some(answer.map_or(true, |answer| answer.trim() == "true")));
             }
