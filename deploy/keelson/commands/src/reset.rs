@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use client::kubeconfig;
 use keelson_host::node::host_state::{HostState, MIGRATION_DIR, MIGRATION_DROP_IN, STORE_DIR};
 use keelson_host::node::install::{CONFIG_DIR, UNITS};
-use keelson_host::node::{CLUSTER_DIR, agent, containerd, files, rehearsal, rehearsal_volumes};
+use keelson_host::node::{CLUSTER_DIR, agent, containerd, files, rehearsal, rehearsal_volumes, upgrade_job};
 use keelson_host::pki;
 use keelson_host::system::cgroup::CgroupHierarchies;
 use keelson_host::system::containerd_config::PAUSE_IMAGE;
@@ -307,10 +307,11 @@ pub(super) fn find_data_at_risk(root: &Path) -> Result<Option<PathBuf>> {
 
 /// Stops the units. The kubelet must stop before the pods, or it would restart them.
 fn stop_units() -> Result<()> {
+    // The agent and its upgrade go first, because they restart daemons.
+    keelson_host::node::units::disable(&[agent::UNIT])?;
+    upgrade_job::stop();
     let daemons = UNITS.iter().rev().map(|(name, _)| format!("{name}.service"));
     let timers = ["backup", "renew"].map(|name| format!("keelson-{name}.timer"));
-    // The agent goes first, because it restarts daemons.
-    let daemons = [agent::UNIT.to_owned()].into_iter().chain(daemons);
     let others = [super::backup::SERVICE, "keelson-manifests.path"].map(String::from);
     let units = Vec::from_iter(daemons.chain(timers).chain(others));
     keelson_host::node::units::disable(&Vec::from_iter(units.iter().map(String::as_str)))

@@ -100,6 +100,12 @@ pub fn start(program: &str, action: &NodeAction) -> Result<()> {
     host::run("systemd-run", &arguments).map(drop)
 }
 
+/// The agent must be stopped, or it starts the job again.
+pub fn stop() {
+    // The unit exists only while it runs.
+    let _ = host::run("systemctl", &["stop", UNIT]);
+}
+
 pub fn request() -> Result<NodeAction> {
     let text = read_file(REQUEST_FILE)?.context("the agent has requested no upgrade")?;
     serde_json::from_str(&text).with_context(|| format!("cannot parse {REQUEST_FILE}"))
