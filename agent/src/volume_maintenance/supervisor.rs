@@ -1,4 +1,4 @@
-//! Starts the unit for a pending request, again after an interruption, and stops it when another node takes over.
+//! Starts the unit for a pending request, again after an interruption, and stops it when the request is out of date.
 
 use std::time::Duration;
 
@@ -90,18 +90,15 @@ struct Observed<'a> {
 }
 
 fn plan(observed: &Observed<'_>) -> Step {
-    let is_responsible = observed.record.machine == observed.node;
-    if observed.is_running {
-        return if is_responsible { Step::Wait } else { Step::Stop };
-    }
-    if !is_responsible || !is_current(observed.record, observed.request) {
-        return Step::Discard;
+    // The unit has read the settings once, and must not go on deleting by those that an operator has replaced.
+    if observed.record.machine != observed.node || !is_current(observed.record, observed.request) {
+        return if observed.is_running { Step::Stop } else { Step::Discard };
     }
     let is_old = observed.now.duration_since(observed.request) > MAX_REQUEST_AGE;
-    if observed.starts >= MAX_STARTS || (is_old && observed.starts > 0) {
+    if observed.is_running {
+        Step::Wait
+    } else if observed.starts >= MAX_STARTS || is_old {
         Step::GiveUp
-    } else if is_old {
-        Step::Discard
     } else {
         Step::Start
     }
@@ -167,7 +164,7 @@ impl Supervisor {
             Step::Stop => host::run("systemctl", &["stop", UNIT]).map(drop),
             Step::Discard => maintenance::finish(request),
             Step::GiveUp => {
-                let cause = "the unit was killed, or keelson-agent cannot start it";
+                let cause = "the unit was killed, or keelson-agent did not start it in time";
                 as_agent_or_administrator(|api| block_on(record_failure(api, request, cause))?)?;
                 maintenance::finish(request)
             }
@@ -193,6 +190,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn unit_has_the_sandbox_of_the_daily_backup() {
+        let unit = include_str!("../../../deploy/systemd/keelson-backup.service");
+        let sandbox = unit
+            .lines()
+            .skip_while(|line| !line.starts_with("CapabilityBoundingSet="));
+        let sandbox = Vec::from_iter(sandbox.filter(|line| line.contains('=') && !line.starts_with('#')));
+        assert!(
+            sandbox.len() > 20 && sandbox.iter().all(|line| UNIT_PROPERTIES.contains(line)),
+            "{sandbox:?}"
+        );
+    }
+
+    #[test]
     fn only_the_node_of_the_last_backup_maintains_the_repositories() {
         let hour = |hour| Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hour);
         for (case, machine, directory, taken, is_running, starts, now, expected) in [
@@ -201,7 +211,8 @@ mod tests {
             ("interrupted", "one", "/b", 0, false, 2, 1, Step::Start),
             ("killed repeatedly", "one", "/b", 0, false, 3, 1, Step::GiveUp),
             ("timed out", "one", "/b", 0, false, 1, 21, Step::GiveUp),
-            ("the node was off", "one", "/b", 0, false, 0, 21, Step::Discard),
+            ("the node was off", "one", "/b", 0, false, 0, 21, Step::GiveUp),
+            ("the settings change during a run", "one", "", 0, true, 1, 1, Step::Stop),
             ("another node took over", "two", "/b", 1, true, 1, 1, Step::Stop),
             ("and the unit has stopped", "two", "/b", 0, false, 1, 1, Step::Discard),
             ("the settings are changing", "one", "", 0, false, 0, 1, Step::Discard),

@@ -56,6 +56,10 @@ impl CustomKind for VolumeTaskSpec {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "has(self.receive) == (self.type == 'Receive')", "message": "set receive for the type Receive, and no other"},
+    {"rule": "self.volumeName == oldSelf.volumeName", "message": "volumeName is immutable"},
+    {"rule": "self.requestID == oldSelf.requestID", "message": "requestID is immutable"},
+    {"rule": "self.path == oldSelf.path", "message": "path is immutable"},
+    {"rule": "(self.type == 'RemoveSource') == (oldSelf.type == 'RemoveSource')", "message": "the type RemoveSource is immutable"},
 ]))]
 pub struct VolumeTaskSpec {
     /// The node whose kubelet does the work.

@@ -61,11 +61,6 @@ pub async fn create(api: &ApiClient, command: &str, spec: NodeOperationSpec) -> 
         (OPERATOR_ANNOTATION, lease::operator()),
     ];
     let metadata = ObjectMeta {
-        // Chosen here, so that a request that is sent to a second API server does not create a second operation.
-        name: Some(format!(
-            "{prefix}{}",
-            keelson_host::cluster::config_store::random_hex::<3>()?
-        )),
         annotations: Some(BTreeMap::from(annotations.map(|(key, value)| (key.to_owned(), value)))),
         ..ObjectMeta::default()
     };
@@ -73,10 +68,8 @@ pub async fn create(api: &ApiClient, command: &str, spec: NodeOperationSpec) -> 
         ttl_seconds_after_finished: Some(KEPT_FOR_SECONDS),
         ..spec
     };
-    let name = metadata.name.as_deref().unwrap_or_default();
     let created = retry(INSTALL_TIMEOUT, async || {
-        match api.create_custom(&metadata, &spec).await {
-            Err(error) if status_code(&error) == Some(409) => Ok(api.get_custom("", name).await?.ok_or(error)),
+        match api.create_custom_once(prefix, &metadata, &spec).await {
             Err(error) if is_not_found(&error) => {
                 bail!(
                     "the API servers do not serve NodeOperations; upgrade them, or use the `keelson` of their release"

@@ -224,7 +224,7 @@ impl LocalVolume<'_> {
             .since(&deadline.to_string().into())
             .detail(detail)
             .remedy(format!(
-                "Run {command}. The daily backup does this, so check it with `keelson status`."
+                "Run {command}. keelson-agent does this after the daily backup; see `keelson status` and `journalctl -u keelson-volume-maintenance`."
             )),
         )
     }
