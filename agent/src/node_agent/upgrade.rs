@@ -1,15 +1,18 @@
-//! Starts the job that upgrades this node, and picks up its result. The agent keeps no state about it in memory, because
-//! the job restarts the agent.
+//! Starts the job that upgrades this node, and picks up its result. Its state is in systemd and in files, because the
+//! job restarts the agent.
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use jiff::Timestamp;
 use keelson_api::node_agent::{ActionResult, NodeAction};
 use keelson_host::node::upgrade_job;
+use parking_lot::Mutex;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to look for a release that no operation has installed.
 pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_STARTS: u32 = 3;
 
 #[derive(Debug, PartialEq)]
 pub(crate) enum JobState {
@@ -35,6 +38,25 @@ pub(crate) fn decide(
         // now. A job that has ended without a result was interrupted, and resumes.
         _ => (JobState::Busy, is_announced),
     }
+}
+
+/// The action for which this process has started the job, and how often.
+static STARTS: Mutex<(String, u32)> = Mutex::new((String::new(), 0));
+
+fn check_start(action: &NodeAction, starts: &mut (String, u32), now: Timestamp) -> Result<()> {
+    if starts.0 != action.id {
+        *starts = (action.id.clone(), 0);
+    }
+    starts.1 += 1;
+    ensure!(
+        action.not_after.is_none_or(|limit| now <= limit.0),
+        "the request has expired, as after a restore, or this host's clock is wrong"
+    );
+    ensure!(
+        starts.1 <= MAX_STARTS,
+        "it has ended {MAX_STARTS} times without a result; see `journalctl -u keelson-upgrade` on the node"
+    );
+    Ok(())
 }
 
 pub(super) fn tend(action: Option<&NodeAction>, is_announced: bool) -> JobState {
@@ -67,6 +89,7 @@ fn try_tend(action: Option<&NodeAction>, is_announced: bool, is_running: bool) -
         let program = std::env::current_exe()?;
         // Otherwise it was replaced, and the agent is about to restart.
         if program.exists() {
+            check_start(action, &mut STARTS.lock(), Timestamp::now())?;
             tracing::info!(operation = action.operation, action = ?action.r#type, "starting keelson-upgrade.service");
             upgrade_job::start(&program.to_string_lossy(), action)?;
         }
@@ -78,6 +101,25 @@ fn try_tend(action: Option<&NodeAction>, is_announced: bool, is_running: bool) -
 mod tests {
     use super::JobState::{Busy, Finished, Idle};
     use super::*;
+
+    #[test]
+    fn expired_or_repeatedly_killed_job_is_not_started() {
+        let mut starts = (String::new(), 0);
+        for (id, second, is_started) in [
+            ("a", 0, true),
+            ("a", 1, true),
+            ("a", 2, true),
+            ("a", 3, false),
+            ("b", 60, true),
+            ("c", 61, false),
+        ] {
+            let action =
+                serde_json::json!({"id": id, "type": "Upgrade", "operation": "o", "notAfter": "1970-01-01T00:01:00Z"});
+            let now = Timestamp::from_second(second).unwrap();
+            let checked = check_start(&serde_json::from_value(action).unwrap(), &mut starts, now);
+            assert_eq!(checked.is_ok(), is_started, "{id} {second}");
+        }
+    }
 
     #[test]
     fn job_is_announced_then_started_until_it_has_a_result() {

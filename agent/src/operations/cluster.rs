@@ -4,17 +4,17 @@ use anyhow::{Context, Result, bail};
 use api::Object;
 use api::core::v1::Node;
 use api::meta::ObjectMeta;
-use client::TypedObject;
 use keelson_api::node_agent::{NodeAction, NodeActionType, NodeAgentSpec, NodeUpgrade};
 use keelson_api::node_operation::{Baseline, CurrentNode, NodeProgress, NodeState};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::nodes::{self, ClusterNode, ServerProblems};
 use keelson_host::cluster::reboot_mark::RebootMark;
 use keelson_host::cluster::workloads::{self, Harm, ReadyReplicas};
-use keelson_host::cluster::{drain, legacy};
+use keelson_host::cluster::{disruptions, drain, legacy};
 use serde_json::json;
 
 use super::Operation;
+use super::plan::UPGRADE_TIMEOUT;
 use super::step::{Cluster, Fatal, ObservedNode};
 
 pub(super) struct LiveCluster<'a> {
@@ -28,17 +28,6 @@ pub(super) fn pending(node: &ClusterNode) -> NodeProgress {
         control_plane: node.control_plane,
         state: NodeState::Pending,
     }
-}
-
-fn is_about_to_reboot(agent: &TypedObject<NodeAgentSpec>, boot_id: &str) -> bool {
-    let requested = agent
-        .spec
-        .action
-        .iter()
-        .filter(|action| action.r#type == NodeActionType::Reboot);
-    let accepted = agent.status.last_action.iter().map(|result| &result.boot_id);
-    let mut ending = requested.map(|action| &action.boot_id).chain(accepted);
-    !boot_id.is_empty() && ending.any(|ending| ending == boot_id)
 }
 
 impl LiveCluster<'_> {
@@ -85,6 +74,11 @@ impl LiveCluster<'_> {
     ) -> Result<()> {
         let action = NodeAction {
             upgrade: Some(upgrade),
+            not_after: self
+                .operation
+                .status
+                .step_start_time
+                .map(|start| (start.0 + UPGRADE_TIMEOUT).into()),
             ..self.action(node, r#type)
         };
         self.write_action(node, Some(action)).await
@@ -97,6 +91,7 @@ impl LiveCluster<'_> {
             operation: self.operation.name().to_owned(),
             boot_id: node.boot_id.clone(),
             upgrade: None,
+            not_after: None,
         }
     }
 
@@ -137,20 +132,7 @@ impl Cluster for LiveCluster<'_> {
     }
 
     async fn server_problems(&self) -> Result<ServerProblems> {
-        let mut problems = nodes::server_problems(self.api, &nodes::list(self.api).await?).await;
-        for (name, problem) in problems.iter_mut().filter(|(_, problem)| problem.is_none()) {
-            // Its operation may have been canceled, or have skipped it, a moment ago.
-            let Some(agent) = self.api.get_custom::<NodeAgentSpec>("", name).await? else {
-                continue;
-            };
-            let node = self.existing_node(name).await?;
-            if is_about_to_reboot(&agent, nodes::boot_id(&node)) {
-                *problem = Some("its host is about to reboot".into());
-            } else if agent.status.upgrading && !legacy::lacks_node_agent(&node) {
-                *problem = Some("its host is being upgraded".into());
-            }
-        }
-        Ok(problems)
+        disruptions::server_problems(self.api).await
     }
 
     async fn cordon(&self, name: &str) -> Result<()> {
@@ -190,27 +172,6 @@ impl Cluster for LiveCluster<'_> {
         match settings {
             Some(_) => restored.map_err(|error| anyhow::anyhow!("{error:#} ({})", workloads::OVERRIDE_ADVICE)),
             None => restored,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reboot_counts_from_its_request_until_the_next_boot() {
-        let action = |kind| json!({"spec": {"action": {"id": "1", "type": kind, "operation": "o", "bootID": "a"}}});
-        let accepted = json!({"status": {"lastAction": {"id": "1", "bootID": "a"}}});
-        for (agent, boot_id, expected) in [
-            (action("Reboot"), "a", true),
-            (action("RenewCertificates"), "a", false),
-            (accepted.clone(), "a", true),
-            (accepted, "b", false),
-            (json!({"status": {"lastAction": {"id": "1"}}}), "", false),
-        ] {
-            let object = client::CustomObject::read(agent.to_string().as_bytes()).unwrap();
-            assert_eq!(is_about_to_reboot(&object, boot_id), expected, "{agent}");
         }
     }
 }

@@ -17,7 +17,7 @@ const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(420);
 /// For a renewal, and for the daemons to load its certificates.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(180);
 /// For a download, or for a node to replace every daemon and to roll all of them back.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(1800);
+pub(super) const UPGRADE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// How long the pods that a new taint evicts may take to become Ready elsewhere.
 const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(120);
 /// An operation that has stood still for this much longer than its step may take is not resumed, because no operator

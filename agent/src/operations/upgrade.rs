@@ -95,10 +95,10 @@ pub(super) fn next_pass(
         }
         pass.nodes.push(progress);
     }
-    let is_left_out = |node: &&ClusterNode| node.control_plane && skipped.contains(&node.name);
+    let is_left_out = |node: &&ClusterNode| node.control_plane && (skipped.contains(&node.name) || !is_listed(node));
     if let Some(node) = all.iter().find(is_left_out).filter(|_| stage == Stage::UpgradeNodes) {
         pass.notices.push(format!(
-            "while {} runs an API server of an earlier minor version, the other daemons keep theirs; upgrade again without skipping it",
+            "while {} runs an API server of an earlier minor version, the other daemons keep theirs; upgrade it, then these nodes again",
             node.name
         ));
     }

@@ -16,13 +16,13 @@ pub enum UpgradeComponent {
     KubeControllerManager,
     /// The scheduler.
     KubeScheduler,
-    /// The node agent.
+    /// The daemon that runs the node's pods.
     Kubelet,
     /// The node's networking and Service proxy.
     KubeProxy,
     /// The gateway for Ingress and Gateway API.
     KeelsonGateway,
-    /// This command-line tool.
+    /// The `keelson` command and keelson-agent.
     Keelson,
 }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::component::UpgradeComponent;
 use crate::definition::Definition;
 use crate::node_operation::Release;
-use crate::{Conditions, is_default};
+use crate::{Conditions, Time, is_default};
 
 /// The condition that the node has applied the last revision of the configuration that was released to it.
 pub const CONFIGURED: &str = "Configured";
@@ -61,6 +61,10 @@ pub struct NodeAgentSpec {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(extend("x-kubernetes-validations" = [{
+    "rule": "has(self.upgrade) == (self.type in ['CheckRelease', 'UpgradeAPIServer', 'Upgrade'])",
+    "message": "upgrade must be set exactly for the types of an upgrade",
+}]))]
 pub struct NodeAction {
     /// Identifies the request. The agent does not repeat one that it has finished.
     #[schemars(length(min = 1, max = 253))]
@@ -77,6 +81,9 @@ pub struct NodeAction {
     /// For `CheckRelease`, `UpgradeAPIServer` and `Upgrade`: this node's part of the operation's settings.
     #[serde(default, skip_serializing_if = "is_default")]
     pub upgrade: Option<NodeUpgrade>,
+    /// With `upgrade`: nothing is started after this time, so that a restored backup does not repeat the request.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub not_after: Option<Time>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -282,8 +282,8 @@ async fn report_separate_clusters(nodes: &NodeList, members: &[member::MemberSta
     problems
 }
 
-/// Only an abandoned operation or configuration change is a problem. After any other failure, the nodes are as they were or have their
-/// own line.
+/// Only an abandoned operation or configuration change is a problem. After any other failure, a node that does not work
+/// has its own line.
 async fn report_unfinished_work(nodes: &NodeList) -> Result<usize> {
     let api = nodes.api()?;
     let warn = |text: String| {

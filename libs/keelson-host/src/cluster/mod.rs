@@ -11,6 +11,7 @@ pub mod config_staging;
 pub mod config_store;
 mod custom;
 mod diagnosis_source;
+pub mod disruptions;
 pub mod drain;
 pub mod exec;
 pub mod kubeconfig;

@@ -6,8 +6,8 @@ use anyhow::Result;
 
 use super::{administrator_client, this_node};
 use crate::cluster::lease::{self, LeaseHeld, RolloutLease};
-use crate::cluster::nodes;
 use crate::cluster::rollout::retry;
+use crate::cluster::{disruptions, nodes};
 use crate::system::{block_on, host, output};
 
 /// Shorter than the timeout of keelson-renew.service.
@@ -62,7 +62,7 @@ pub fn begin(command: &str, urgency: Urgency, timeout: Duration) -> Result<Optio
 
 async fn check_quorum() -> Result<()> {
     let api = administrator_client()?;
-    let mut servers = nodes::server_problems(&api, &nodes::list(&api).await?).await;
+    let mut servers = disruptions::server_problems(&api).await?;
     // Only the state of the other servers matters.
     servers.extend(this_node().map(|node| (node.name, None)));
     let may_be_down = Vec::from_iter(servers.keys().cloned());

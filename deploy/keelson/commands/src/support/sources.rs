@@ -18,11 +18,12 @@ const COMMAND_TIMEOUT_SECONDS: &str = "20";
 const MAX_FILE_SIZE: u64 = 1 << 20;
 const PKI_DIR: &str = "/etc/kubernetes/pki";
 /// The units that run the `keelson` executable.
-const SERVICES: [&str; 5] = [
+const SERVICES: [&str; 6] = [
     "keelson-backup",
     "keelson-config",
     "keelson-manifests",
     "keelson-renew",
+    "keelson-upgrade",
     "keelson-volume-maintenance",
 ];
 

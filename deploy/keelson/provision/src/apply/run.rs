@@ -39,7 +39,7 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
     let selected = arguments.skip.filter(&config.hosts, |host| &host.name)?;
     let remotes = in_parallel(&selected, |host| Remote::for_host(host, &config.ssh))?;
     if arguments.release.is_some() && !arguments.dry_run {
-        follow_unfinished_upgrade(&remotes)?;
+        follow_unfinished_upgrade(&remotes, &arguments.skip.names)?;
     }
     let facts = in_parallel(&remotes, |remote| remote.probe(arguments.release.is_some()))?;
     let platforms = facts.iter().map(HostFacts::platform).collect::<Result<Vec<_>>>()?;
@@ -127,10 +127,12 @@ pub fn apply(arguments: &ApplyArguments) -> Result<()> {
 }
 
 /// Before the hosts are inspected, because it is still changing them.
-fn follow_unfinished_upgrade(remotes: &[Remote]) -> Result<()> {
+fn follow_unfinished_upgrade(remotes: &[Remote], skipped: &[String]) -> Result<()> {
     let mut servers = remotes.iter().filter(|remote| remote.control_plane);
     let server = servers.find(|server| has_upgrade_steps(server));
-    server.map_or(Ok(()), |server| server.show_unlocked("keelson upgrade-step follow", ""))
+    // They are names of `hosts`, so they need no quotes.
+    let command = format!("keelson upgrade-step follow {}", skipped.join(" "));
+    server.map_or(Ok(()), |server| server.show_unlocked(&command, ""))
 }
 
 /// False up to release 0.3.0.

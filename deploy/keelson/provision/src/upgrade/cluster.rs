@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use api::Object;
@@ -17,24 +17,55 @@ use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_store::random_hex;
 use keelson_host::cluster::rollout::retry;
 use keelson_host::cluster::workloads::WorkloadsFlag;
-use keelson_host::cluster::{legacy, nodes};
+use keelson_host::cluster::{lease, legacy, nodes};
 use keelson_host::node::upgrade_job::{STAGED_FILE, StagedRelease};
 use keelson_host::node::{administrator_client, this_node};
 use keelson_host::system::{block_on, output};
+use serde_json::json;
 
 /// How long an upgrade in progress may keep the only API server away.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the agents may take to go on with an operation.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Lets the operation of an interrupted command end. Does nothing on a host that cannot read operations.
-pub fn follow_unfinished() -> Result<()> {
+pub fn follow_unfinished(skipped: &[String]) -> Result<()> {
     let Ok(api) = administrator_client() else {
         return Ok(());
     };
-    let active = block_on(retry(RESTART_TIMEOUT, async || operation::active(&api).await))?;
-    match active {
-        Ok(Some(active)) if active.spec.r#type == OperationType::Upgrade => block_on(follow(&api, active))?,
-        _ => Ok(()),
-    }
+    block_on(async {
+        let active = retry(RESTART_TIMEOUT, async || operation::active(&api).await).await;
+        let Some(mut active) = active
+            .ok()
+            .flatten()
+            .filter(|active| active.spec.r#type == OperationType::Upgrade)
+        else {
+            return Ok(());
+        };
+        let name = active.name().to_owned();
+        let start = Instant::now();
+        let is_untended = async || {
+            let is_active = operation::active(&api).await?.is_some_and(|other| other.name() == name);
+            anyhow::Ok(is_active && !lease::is_in_use(&api).await?)
+        };
+        // An error, as while the API server restarts, proves nothing.
+        while is_untended().await.unwrap_or(false) {
+            if start.elapsed() < TAKEOVER_TIMEOUT {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                continue;
+            }
+            output::line(format_args!(
+                "no agent carries out the NodeOperation {name}, so it is deleted"
+            ));
+            return api.delete_custom::<NodeOperationSpec>("", &name).await.map(drop);
+        }
+        let all = BTreeSet::from_iter(active.spec.skip_nodes.iter().chain(skipped));
+        if all.len() > active.spec.skip_nodes.len() {
+            let patch = json!({"spec": {"skipNodes": all}});
+            active = api.patch_custom("", &name, &patch).await?;
+        }
+        follow(&api, active).await
+    })?
 }
 
 /// Whether the agents of these nodes take requests, and so does this node's, which can carry out the operation.
@@ -101,7 +132,7 @@ async fn follow(api: &ApiClient, operation: Operation) -> Result<()> {
     let ended = operation::follow(api, operation, async |_| Ok(ControlFlow::Continue(()))).await?;
     operation::check(&ended).context(match ended.status.stage {
         None | Some(Stage::CheckRelease) => "no node was changed",
-        _ => "the upgrade has stopped, and the remaining nodes are unchanged",
+        _ => "the upgrade has stopped; what was upgraded before stays",
     })?;
     output::line("upgrade complete; to roll it back, run `keelson upgrade --back` on each node, workers first");
     Ok(())

@@ -15,9 +15,9 @@ use keelson_core::release::contents::{self, ReleaseBinary, UpgradeRelease};
 use keelson_core::release::platform::Platform;
 use keelson_core::release::source::{self, Verification, VerificationFlags};
 use keelson_host::cluster::lease::RolloutLease;
-use keelson_host::cluster::nodes;
 use keelson_host::cluster::upgrade_order::components_on;
 use keelson_host::cluster::workloads::{Baseline, OBSERVATION_PERIOD, WorkloadsFlag, check_baseline, take_baseline};
+use keelson_host::cluster::{disruptions, nodes};
 use keelson_host::node::bundle::NodeDescription;
 use keelson_host::node::files::{read_file, write_file};
 use keelson_host::node::maintenance::{self, Urgency};
@@ -77,8 +77,8 @@ impl UpgradeArguments {
 /// `keelson apply` of other releases calls these, so they must stay compatible.
 #[derive(clap::Subcommand)]
 pub enum StepCommand {
-    /// Follow an upgrade that is in progress until it ends.
-    Follow,
+    /// Follow an upgrade that is in progress until it ends, without these nodes.
+    Follow { skipped: Vec<String> },
     /// Print whether a NodeOperation can upgrade these nodes.
     CanStart { nodes: Vec<String> },
     /// Create the NodeOperation whose spec is on standard input, and follow it.
@@ -89,7 +89,7 @@ pub enum StepCommand {
 
 pub fn step(command: &StepCommand) -> Result<()> {
     match command {
-        StepCommand::Follow => cluster::follow_unfinished(),
+        StepCommand::Follow { skipped } => cluster::follow_unfinished(skipped),
         StepCommand::CanStart { nodes } => cluster::can_start(nodes).map(output::line),
         StepCommand::Start => cluster::start("apply", serde_json::from_reader(std::io::stdin())?),
         StepCommand::Job => job::run(),
@@ -126,7 +126,7 @@ pub fn upgrade(arguments: &UpgradeArguments) -> Result<()> {
 
 fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
     const UNCHANGED: &str = "no node was changed";
-    cluster::follow_unfinished()?;
+    cluster::follow_unfinished(&arguments.skip.names)?;
     // Unlike the kubelet, kube-proxy may read all nodes.
     let api = node::client_as("kube-proxy")?;
     let nodes = block_on(nodes::list(&api))??;
@@ -170,7 +170,11 @@ fn upgrade_cluster(user: &str, arguments: &UpgradeArguments) -> Result<()> {
         if !host.control_plane {
             return block_on(nodes::check_servers(&api, &selected))?;
         }
-        nodes::check_quorum(&block_on(nodes::server_problems(&api, &nodes))?, &arguments.skip.names)
+        let servers = match lease {
+            Some(_) => block_on(disruptions::server_problems(&list.api()?))??,
+            None => block_on(nodes::server_problems(&api, &nodes))?,
+        };
+        nodes::check_quorum(&servers, &arguments.skip.names)
     })
 }
 
@@ -403,6 +407,7 @@ impl run::UpgradeTarget for LocalUpgradeTarget<'_> {
         let new = self.release.and_then(|release| release.programs.get(&component));
         let new = new.with_context(|| format!("{component} is not in the new release"))?;
         let start = Timestamp::now();
+        let agent = (component == UpgradeComponent::Keelson).then(|| health::running_agent(&installed.program));
         match &new.package {
             Some((format, package)) if installed.package.is_some() => format.install(package)?,
             _ => {
@@ -415,6 +420,9 @@ impl run::UpgradeTarget for LocalUpgradeTarget<'_> {
             }
         }
         self.restart_and_wait(component, installed, start)?;
+        if let Some(agent) = agent.flatten() {
+            health::wait_for_agent(&agent, &installed.program)?;
+        }
         self.progress.step(format_args!("{component} {}", new.version));
         Ok(())
     }
@@ -424,6 +432,9 @@ impl run::UpgradeTarget for LocalUpgradeTarget<'_> {
         let start = Timestamp::now();
         self.kept.restore(component, installed)?;
         self.restart_and_wait(component, installed, start)?;
+        if component == UpgradeComponent::Keelson && self.release.is_some() {
+            health::revive_agent();
+        }
         let version = contents::version(component, &installed.program)?;
         self.progress.step(format_args!("{component} rolled back to {version}"));
         Ok(())

@@ -1,6 +1,7 @@
 //! Checks that a daemon is healthy after a restart.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -9,9 +10,9 @@ use jiff::Timestamp;
 use keelson_api::component::UpgradeComponent;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::nodes;
-use keelson_host::node;
 use keelson_host::node::bundle::NodeDescription;
-use keelson_host::system::block_on;
+use keelson_host::node::{self, agent};
+use keelson_host::system::{block_on, host};
 use semver::Version;
 use serde_json::Value;
 
@@ -21,6 +22,9 @@ use super::installed::{InstalledComponent, UnitStatus};
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long it must then stay healthy, because some failures appear only under load.
 const STABILITY_PERIOD: Duration = Duration::from_secs(5);
+const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// For the new binary, for a new unit, and one to spare.
+const AGENT_RESTARTS: u32 = 3;
 const API_PORT: u16 = 6443;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -50,6 +54,46 @@ pub fn wait_until_healthy(
             Err(_) => well_since = None,
         }
         thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// The agent's unit, if it runs `program`.
+pub fn running_agent(program: &Path) -> Option<UnitStatus> {
+    UnitStatus::of_unit(agent::UNIT)
+        .ok()
+        .filter(|unit| unit.is_active && unit.runs_binary(program))
+}
+
+/// Fails if the agent does not stay up with its new binary. It restarts by itself, because a restart from outside could
+/// interrupt a change of the node's files.
+pub fn wait_for_agent(before: &UnitStatus, program: &Path) -> Result<()> {
+    let begin = Instant::now();
+    let mut since = (before.pid, begin);
+    loop {
+        let unit = UnitStatus::of_unit(agent::UNIT)?;
+        if unit.pid != since.0 {
+            since = (unit.pid, Instant::now());
+        }
+        let is_settled = since.1.elapsed() >= STABILITY_PERIOD;
+        if is_settled && unit.runs_binary(program) {
+            return Ok(());
+        }
+        let has_ended = unit.pid.is_none() && since.1.elapsed() > AGENT_RESTART_TIMEOUT;
+        if has_ended || unit.restarts > before.restarts + AGENT_RESTARTS {
+            bail!("keelson-agent does not stay up (see `journalctl -u keelson-config`)");
+        }
+        // The old process may be waiting for the Lease that this upgrade holds, which says nothing about the new one.
+        if begin.elapsed() > AGENT_RESTART_TIMEOUT && unit.pid == before.pid {
+            return Ok(());
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// After a rollback. systemd does not restart an agent that has exited as if it lacked the command.
+pub fn revive_agent() {
+    if UnitStatus::of_unit(agent::UNIT).is_ok_and(|unit| unit.is_enabled && !unit.is_active) {
+        let _ = host::run("systemctl", &["start", "--no-block", agent::UNIT]);
     }
 }
 

@@ -80,8 +80,12 @@ pub struct UnitStatus {
 
 impl UnitStatus {
     pub fn read(component: UpgradeComponent) -> Result<Self> {
+        Self::of_unit(component.name())
+    }
+
+    pub fn of_unit(unit: &str) -> Result<Self> {
         let names = ["ExecStart", "UnitFileState", "ActiveState", "MainPID", "NRestarts"];
-        let values = unit_properties::read(component.name(), names)?;
+        let values = unit_properties::read(unit, names)?;
         Ok(Self::parse(values.each_ref().map(String::as_str)))
     }
 
