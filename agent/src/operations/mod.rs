@@ -5,6 +5,8 @@
 //!
 //! The status names a step before any of its effects, and every effect can be repeated. Whichever agent holds the rollout
 //! Lease therefore resumes from the status alone.
+//!
+//! The Lease also keeps out commands and renewals.
 
 mod cleanup;
 mod cluster;

@@ -1,4 +1,6 @@
 //! What a volume's annotations say as a whole. The diagnosis and the metrics both use it, so that they agree.
+//!
+//! kube-controller-manager exports the resulting deadlines, so alerts repeat no rule and also fire for a dead node.
 
 use jiff::{SignedDuration, Timestamp};
 

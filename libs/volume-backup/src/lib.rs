@@ -3,6 +3,9 @@
 //!
 //! Each PersistentVolumeClaim has a repository and a password of its own, so that a node can read only the backups of
 //! volumes that it has held.
+//!
+//! One repository would not do, because a restic key opens all of it. The kubelet uploads, and a control plane node
+//! verifies and prunes, so that nodes need no permission to delete.
 
 mod error;
 pub mod process;

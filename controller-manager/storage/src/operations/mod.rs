@@ -3,6 +3,9 @@
 //! Each becomes a request on the PersistentVolume, where the kubelet sees it, and its status follows the kubelet's
 //! reports. A request has an ID that derives from the object, so a restarted controller recognizes its own. The objects
 //! have no finalizer, because a release without this controller would never remove it.
+//!
+//! The request is an annotation because kubelets of every release read those. Permission to overwrite a volume expires,
+//! because Git and restored clusters repeat old objects.
 
 mod backup;
 mod moves;

@@ -1,4 +1,7 @@
 //! Directs the moves of local volumes that VolumeMoves start. See [`local_volumes::moves`].
+//!
+//! A volume moves with one write to its PersistentVolume. Pods wait until the target has reported on that object, so
+//! the move can be undone until then. A kubelet sees only its own volumes, so the other node gets a VolumeTask.
 
 mod eviction;
 mod legacy;

@@ -1,5 +1,8 @@
 //! Replaces a volume's data with a backup. The backup is downloaded next to the volume and then exchanged with it in one
 //! step, so the volume has either all of its old data or all of the new.
+//!
+//! It remembers completed requests, and deletes only data that has not changed since the confirmation, because a
+//! restored cluster can repeat a request.
 
 use std::fs::{self, File};
 use std::io;

@@ -5,6 +5,9 @@
 //!
 //! `tasks` has the orders, `jobs` starts the work, `incoming` and `receiver` are the target, `outgoing` and `sender` are
 //! the source, `wire` is their protocol, `fence` keeps pods away, and `site` has the files next to the volume.
+//!
+//! The target keeps no index. Both sides hash the changed files at the same time, so a resumed move needs no state and
+//! also verifies what is on the disk.
 
 mod connection;
 mod fence;

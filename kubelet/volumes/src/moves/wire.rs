@@ -3,6 +3,8 @@
 //! The target sends a [`PassRequest`]. The source responds with `Begin`, the volume's entries in depth-first order, and
 //! `End`. A directory's entry is followed by its children and `EndDirectory`, and a changed file's by its contents and
 //! `EndFile`. Neither side trusts the other.
+//!
+//! It is a stream on an upgraded connection instead of gRPC, because both sides are blocking code that takes turns.
 
 use std::ffi::{CString, OsStr};
 use std::io::{self, Read, Write};
