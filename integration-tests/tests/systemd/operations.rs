@@ -268,3 +268,23 @@ fn release_5f10baa_takes_part_in_operations_and_can_be_returned_to() {
         wait_for(host, "/usr/local/bin/keelson status", "");
     }
 }
+
+#[test]
+#[ignore = "needs a build of the release; make test-full PART=upgrade"]
+fn release_5f10baa_is_upgraded_over_ssh_and_then_takes_operations() {
+    let directory = releases::stage(&testing::tool("release-5f10baa"));
+    let builds = MarkedBuilds { directory };
+    let (workstation, hosts) = boot("upssh", &builds, 2);
+    workstation.write("cluster.yaml", two_hosts_file("worker").as_bytes());
+    run(&workstation, "/keelson/old/keelson apply -f cluster.yaml");
+    let output = run(
+        &workstation,
+        "/keelson/new/keelson apply -f cluster.yaml --release /keelson/new",
+    );
+    assert!(output.contains("--- two"), "{output}");
+    releases::check(&hosts[1], "kubelet", "new");
+    let can_start = "/usr/local/bin/keelson upgrade-step can-start one two";
+    wait_for(&hosts[0], can_start, "true");
+    run(&hosts[1], "/usr/local/bin/keelson upgrade --back");
+    wait_for(&hosts[0], can_start, "false");
+}
