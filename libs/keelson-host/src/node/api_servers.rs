@@ -1,4 +1,5 @@
-//! Keeps the list of API servers in this node's files equal to the cluster's membership.
+//! Keeps the list of API servers in this node's files equal to the cluster's membership. The endpoints of the
+//! `kubernetes` Service would not do, because they lack the members that are down.
 //!
 //! Running daemons follow the membership by themselves. The files are for their next start, for `keelson`, and for an
 //! API server that has lost its data.
