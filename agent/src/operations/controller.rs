@@ -9,7 +9,7 @@ use client::{Cache, CustomApi, DeleteParams, EventType, ListParams};
 use controller::Action;
 use daemon::failure_log::FailureLog;
 use jiff::{SignedDuration, Timestamp};
-use keelson_api::node_operation::{NodeOperationSpec, NodeOperationStatus, NodeState, Phase, Step};
+use keelson_api::node_operation::{NodeOperationSpec, NodeOperationStatus, NodeState, OperationType, Phase, Step};
 use keelson_host::cluster::lease::{self, Attempt, LeaseObserver, RolloutLease};
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, Opts};
@@ -230,17 +230,23 @@ impl Driver {
         let cluster = &LiveCluster { api, operation };
         let attempt = async {
             let spec = &operation.spec;
-            match (&spec.reboot, &spec.reconfigure, &spec.upgrade) {
-                (Some(settings), _, _) => {
+            match (spec.r#type, &spec.reboot, &spec.reconfigure, &spec.upgrade) {
+                (OperationType::Reboot, Some(settings), _, _) => {
                     step::perform(cluster, &RebootProcedure { cluster, settings }, operation, elapsed).await
                 }
-                (_, Some(settings), _) => {
+                (OperationType::Reconfigure, _, Some(settings), _) => {
                     step::perform(cluster, &ReconfigureProcedure { cluster, settings }, operation, elapsed).await
                 }
-                (_, _, Some(settings)) => {
+                (OperationType::Upgrade, _, _, Some(settings)) => {
                     step::perform(cluster, &UpgradeProcedure { cluster, settings }, operation, elapsed).await
                 }
-                _ => step::perform(cluster, &RotationProcedure { cluster }, operation, elapsed).await,
+                (OperationType::RotateCa | OperationType::RevokeTokens, ..) => {
+                    step::perform(cluster, &RotationProcedure { cluster }, operation, elapsed).await
+                }
+                // The schema refuses these.
+                (OperationType::Reboot | OperationType::Reconfigure | OperationType::Upgrade, ..) => {
+                    Outcome::Failed("the spec lacks the settings of its type".into())
+                }
             }
         };
         let outcome = self
