@@ -299,7 +299,7 @@ fn every_package_takes_the_workspaces_lints() {
 
 #[test]
 fn layers_of_keelson_host_use_only_those_below_them() {
-    const LAYERS: [&str; 5] = ["node", "cluster", "config", "pki", "system"];
+    const LAYERS: [&str; 6] = ["backups", "node", "cluster", "config", "pki", "system"];
     let reference = regex::Regex::new(r"\bcrate::(\w+|\{[^}]*)").expect("a pattern");
     for (index, layer) in LAYERS.iter().enumerate() {
         let mut source = String::new();

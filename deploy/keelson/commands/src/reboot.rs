@@ -22,7 +22,7 @@ use keelson_host::cluster::nodes::{self, ClusterNode};
 use keelson_host::cluster::reboot_mark::RebootMark;
 use keelson_host::cluster::rollout::retry;
 use keelson_host::cluster::{drain, legacy, workloads};
-use keelson_host::node::reboot;
+use keelson_host::node::{is_this_host, reboot};
 use keelson_host::system::{block_on, output};
 use serde_json::json;
 
@@ -241,7 +241,7 @@ impl Reboot<'_> {
             ));
         }
         let mut nodes = self.due(nodes).await?;
-        nodes.sort_by_key(|node| (node.is_this_host(), node.control_plane));
+        nodes.sort_by_key(|node| (is_this_host(node), node.control_plane));
         if let Some(first) = nodes.iter().find(|node| node.control_plane) {
             ensure!(
                 all.iter().filter(|node| node.control_plane).count() >= 3 || arguments.allow_downtime,
@@ -391,7 +391,7 @@ impl Reboot<'_> {
             }
         }
         handled.insert(name);
-        if node.iter().any(ClusterNode::is_this_host) {
+        if node.iter().any(is_this_host) {
             output::line("this host is rebooting; follow the rest with `kubectl get nodeoperations`");
             return Ok(ControlFlow::Break(()));
         }

@@ -33,10 +33,6 @@ impl ClusterNode {
     pub fn server(&self) -> String {
         SocketAddr::new(self.address, 6443).to_string()
     }
-
-    pub fn is_this_host(&self) -> bool {
-        crate::node::this_node().is_some_and(|own| own.name == self.name && own.address == self.address)
-    }
 }
 
 pub async fn get(api: &ApiClient, name: &str) -> Result<Option<Node>> {

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::CLUSTER_DIR;
 use super::bundle::NodeDescription;
+use crate::cluster::nodes::ClusterNode;
 use crate::config::arguments;
 use crate::pki::kubeconfig;
 
@@ -160,6 +161,10 @@ impl HostState {
 /// This node, as described by the daemons' flags.
 pub fn this_node() -> Option<NodeDescription> {
     read_node(Path::new("/"))
+}
+
+pub fn is_this_host(node: &ClusterNode) -> bool {
+    this_node().is_some_and(|own| own.name == node.name && own.address == node.address)
 }
 
 /// Whether the store under `root` holds any data.

@@ -35,7 +35,7 @@ pub mod unused_volumes;
 pub mod upgrade_job;
 
 use anyhow::Result;
-pub use host_state::{STORE_PARTS, this_node};
+pub use host_state::{STORE_PARTS, is_this_host, this_node};
 pub use install::UNITS;
 pub use node_list::NodeList;
 pub use renewal::renew_due;

@@ -70,7 +70,7 @@ impl Remote {
     pub fn with_config(node: &ClusterNode, user: Option<&str>, config: &ClusterConfig) -> Result<Self> {
         let this_host = Self::this_host(&node.name, node.control_plane);
         // First, because this host may have no ssh.
-        if node.is_this_host() {
+        if node::is_this_host(node) {
             return Ok(this_host);
         }
         let with_user = |settings: &SshSettings| SshSettings {
