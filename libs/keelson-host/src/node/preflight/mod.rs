@@ -9,6 +9,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 
+use super::agent;
 use super::gateway::GATEWAY;
 use super::host_state::HostState;
 use crate::system::{host, output};
@@ -38,6 +39,8 @@ const DAEMON_PORTS: [(u16, &str, bool); 7] = [
 
 /// The gateway's ports. It runs without those that are in use.
 const GATEWAY_PORTS: [u16; 3] = [80, 443, 10254];
+/// The executable that the agent runs in.
+const AGENT_PROGRAM: &str = "keelson";
 
 #[derive(Debug, PartialEq, Eq)]
 enum PreflightFinding {
@@ -83,6 +86,8 @@ pub fn warnings(control_plane: bool) -> Result<Vec<String>> {
     facts.listeners.retain(|listener| {
         (components.gateway || !GATEWAY_PORTS.contains(&listener.port)) && (components.dns || listener.port != DNS_PORT)
     });
+    // The agent reports this itself, and may have another port.
+    facts.listeners.retain(|listener| listener.port != agent::PORT);
     let findings = evaluate(&facts, control_plane).into_iter();
     let texts = findings.filter_map(|finding| match finding {
         Warning(text) => Some(text),
@@ -214,6 +219,16 @@ fn check_ports(facts: &HostFacts, control_plane: bool) -> Vec<PreflightFinding> 
             "port {port} is in use by {owner}, so {GATEWAY} cannot listen on it: free the port, or use --without-gateway"
         ))
     }));
+    // Only a warning, because the agent works without its port, and takes it once it is free.
+    let blocks_agent =
+        |l: &&ListeningSocket| l.port == agent::PORT && l.is_tcp && l.program.as_deref() != Some(AGENT_PROGRAM);
+    if let Some(holder) = facts.listeners.iter().find(blocks_agent) {
+        findings.push(Warning(format!(
+            "port {} is in use by {}, so keelson-agent cannot serve its health checks and metrics: free the port",
+            agent::PORT,
+            holder.owner_name()
+        )));
+    }
     let is_resolver =
         |l: &&ListeningSocket| l.port == DNS_PORT && l.is_everywhere && l.program.as_deref() != Some("kube-proxy");
     if let Some(resolver) = facts.listeners.iter().find(is_resolver) {
@@ -378,6 +393,13 @@ mod tests {
                 "LATER port 443 is in use by nginx",
             ),
             (|f| f.listeners = vec![listener(80, true, true, GATEWAY)], true, ""),
+            (
+                |f| f.listeners = vec![listener(10261, true, true, "nginx")],
+                false,
+                "LATER port 10261 is in use by nginx",
+            ),
+            (|f| f.listeners = vec![listener(10261, true, true, "keelson")], true, ""),
+            (|f| f.listeners = vec![listener(10261, false, true, "nginx")], true, ""),
             (|f| f.missing_daemons = vec![GATEWAY], true, ""),
             (
                 |f| f.listeners = vec![listener(53, false, true, "dnsmasq")],
