@@ -47,6 +47,32 @@ pub struct PassOutcome {
     failures: Vec<(String, Error)>,
 }
 
+impl PassOutcome {
+    fn problems(&self) -> Vec<String> {
+        let failures = self.failures.iter();
+        failures.map(|(file, error)| format!("{file}: {error:#}")).collect()
+    }
+}
+
+/// Prints what these files would create and change as the key `manifests`. It needs only the API, so it cannot tell
+/// what they would delete: each node records on its own disk what it has applied.
+pub async fn preview_configured(api: ApiClient, files: &BTreeMap<String, String>) -> Result<ManifestState> {
+    let mut manifests = Vec::new();
+    for (name, text) in files {
+        manifests.extend(plan::parse(&sources::configured_file(name), text.as_bytes())?);
+    }
+    let options = PassOptions {
+        preview: Some(Path::new(FOLDER)),
+        ..PassOptions::default()
+    };
+    let mut state = ManifestState::default();
+    let mut outcome = PassOutcome::default();
+    let mut pass = SyncPass::connect(api, String::new(), &options, &mut state, &mut outcome).await?;
+    pass.apply_all(manifests).await;
+    state.problems = outcome.problems();
+    Ok(state)
+}
+
 /// Returns the new state, which lists what failed.
 pub fn run(options: &PassOptions<'_>) -> Result<(ManifestState, PassOutcome)> {
     run_locked(options, &lock()?)
@@ -64,26 +90,10 @@ pub(super) fn run_locked(options: &PassOptions<'_>, _lock: &File) -> Result<(Man
     let mut outcome = PassOutcome::default();
     let finished = block_on(async {
         let (nodes, node) = local_control_plane()?;
-        let api = nodes.api()?;
-        let mut pass = SyncPass {
-            client: ObjectClient::connect(&api).await?,
-            api,
-            node,
-            options,
-            state: &mut state,
-            outcome: &mut outcome,
-            present: BTreeSet::new(),
-            unparsed: BTreeSet::new(),
-            truncated: BTreeMap::new(),
-            crd_deadline: Instant::now(),
-        };
+        let mut pass = SyncPass::connect(nodes.api()?, node, options, &mut state, &mut outcome).await?;
         pass.sync_folder().await
     })?;
-    state.problems = outcome
-        .failures
-        .iter()
-        .map(|(file, error)| format!("{file}: {error:#}"))
-        .collect();
+    state.problems = outcome.problems();
     state.problems.extend(finished.err().map(|error| format!("{error:#}")));
     if options.preview.is_none() {
         state.problems.extend(outcome.is_held.then(|| HELD_MESSAGE.to_owned()));
@@ -107,7 +117,28 @@ pub(super) struct SyncPass<'a> {
     crd_deadline: Instant,
 }
 
-impl SyncPass<'_> {
+impl<'a> SyncPass<'a> {
+    async fn connect(
+        api: ApiClient,
+        node: String,
+        options: &'a PassOptions<'a>,
+        state: &'a mut ManifestState,
+        outcome: &'a mut PassOutcome,
+    ) -> Result<Self> {
+        Ok(Self {
+            client: ObjectClient::connect(&api).await?,
+            api,
+            node,
+            options,
+            state,
+            outcome,
+            present: BTreeSet::new(),
+            unparsed: BTreeSet::new(),
+            truncated: BTreeMap::new(),
+            crd_deadline: Instant::now(),
+        })
+    }
+
     pub(super) fn fail(&mut self, file: &str, error: Error) {
         self.outcome.failures.push((file.to_owned(), error));
     }

@@ -45,7 +45,7 @@ enum Command {
     /// Move a running kubeadm cluster to Keelson, and back, while its containers keep running.
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
-    /// Add, reboot and remove nodes. Run on a control plane node.
+    /// Add, reboot and remove nodes.
     #[command(subcommand)]
     Node(setup::NodeCommand),
     /// Test the settings for powering off lost nodes. Run on each control plane node.
@@ -66,9 +66,8 @@ enum Command {
     UpgradeStep(upgrade::StepCommand),
     /// Serve the API on a virtual IP, held by a node with a ready API server. Run on each control plane node.
     VirtualAddress(virtual_address::VirtualAddressArguments),
-    /// Manage join tokens. Run on a control plane node.
-    #[command(subcommand)]
-    Token(token::TokenCommand),
+    /// Manage join tokens.
+    Token(token::TokenArguments),
     /// Give colleagues expiring kubeconfigs, and revoke them.
     User(user::UserArguments),
     /// List, back up, restore and move local volumes.
@@ -142,7 +141,7 @@ fn main() -> ExitCode {
         Command::UpgradeStep(command) => upgrade::step(&command),
         Command::Join(arguments) => setup::join(arguments),
         Command::VirtualAddress(arguments) => virtual_address::virtual_address(&arguments),
-        Command::Token(command) => token::token(&command),
+        Command::Token(arguments) => token::token(&arguments),
         Command::User(arguments) => user::run(&arguments),
         Command::Volume(arguments) => volume::run(&arguments),
         Command::Status => status::status(migrate::report_status),

@@ -135,4 +135,53 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     );
     assert_fails(&workstation, &remote("apply -f cluster.yaml"), "rolled back");
     wait_for_state(one, "Applied");
+
+    assert_workstation_previews_manifests(&workstation, one);
+    assert_workstation_manages_workers(&workstation, one, two);
+}
+
+fn with_kubeconfig(command: &str) -> String {
+    format!("keelson {command} --kubeconfig admin.kubeconfig")
+}
+
+fn assert_workstation_previews_manifests(workstation: &Machine, one: &Machine) {
+    eprintln!("--- a workstation previews manifests");
+    let diff = with_kubeconfig("manifests diff -f cluster.yaml");
+    assert!(!run(workstation, &diff).contains("add-on"));
+    run(workstation, "sed -i 's/name: add-on}/&, data: {a: b}/' cluster.yaml");
+    assert!(run(workstation, &diff).contains("add-on would change in .data"));
+    run(workstation, "sed -i s/add-on/previewed/ cluster.yaml");
+    assert!(run(workstation, &diff).contains("previewed would be created"));
+    assert!(!run(one, "kubectl get configmaps").contains("previewed"));
+    assert_fails(
+        workstation,
+        &with_kubeconfig("manifests diff"),
+        "on its control plane node",
+    );
+}
+
+fn assert_workstation_manages_workers(workstation: &Machine, one: &Machine, two: &Machine) {
+    eprintln!("--- what needs a node says so");
+    for command in ["virtual-address", "fencing check", "manifests apply", "member list"] {
+        assert_fails(workstation, &format!("keelson {command}"), "control plane node");
+    }
+    for command in ["token create --control-plane", "node remove one --force"] {
+        assert_fails(workstation, &with_kubeconfig(command), "without --kubeconfig");
+    }
+
+    eprintln!("--- a workstation removes a worker, and lets it join again");
+    run(workstation, &with_kubeconfig("node remove two --dry-run"));
+    run(one, "kubectl get node two");
+    run(workstation, &with_kubeconfig("node remove two"));
+    assert_fails(one, "kubectl get node two", "not found");
+    run(two, "keelson reset --yes");
+    let join = run(workstation, "KUBECONFIG=admin.kubeconfig keelson token create");
+    run(two, &format!("{} --name two", join.trim()));
+    wait_for(one, "kubectl get nodes", "two");
+
+    let token = join.split(" --token ").nth(1).expect("a token");
+    let (id, _) = token.split_once('.').expect("an ID");
+    assert!(run(workstation, &with_kubeconfig("token list")).contains(id));
+    run(workstation, &with_kubeconfig(&format!("token delete {id}")));
+    assert!(!run(one, "keelson token list").contains(id));
 }

@@ -111,7 +111,8 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
         ConfigCommand::Enable => agent::enable()?,
         ConfigCommand::Containerd => {
             let registries = files::applied()?.unwrap_or_default().config.registries;
-            keelson_host::node::this_node().context("this host is not part of a cluster")?;
+            keelson_host::node::this_node()
+                .context("this host is not part of a cluster; run this command on the node")?;
             block_on(containerd::update(files::host_environment().cgroup_driver, &registries))??;
             output::line("containerd's configuration is up to date");
         }

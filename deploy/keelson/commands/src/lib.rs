@@ -16,6 +16,7 @@ pub mod member;
 pub mod operation;
 pub mod pki;
 mod reboot;
+mod remove;
 pub mod reset;
 mod rotate_ca;
 pub mod setup;

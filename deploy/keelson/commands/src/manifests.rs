@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 pub use keelson_agent::manifests::FOLDER;
 pub use keelson_agent::manifests::service::enable;
 use keelson_agent::manifests::state::ManifestState;
@@ -10,16 +10,19 @@ use keelson_agent::manifests::sync::{self, PassOptions};
 pub(crate) use keelson_agent::manifests::{
     PAUSED_FILE, PAUSED_MESSAGE, check, has_own_files, losses, pause_if_changed,
 };
-use keelson_agent::manifests::{local_control_plane, location, service, watch};
+use keelson_agent::manifests::{location, service, watch};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::config::file::ConfigFile;
 use keelson_host::node::files;
-use keelson_host::system::output;
+use keelson_host::system::{block_on, output};
 
 #[derive(clap::Subcommand)]
 pub enum ManifestsCommand {
     /// Apply the folder now, and report what fails.
     Apply,
-    /// Show what would be created, changed and deleted, and change nothing.
+    /// Show what would be created, changed and deleted, and change nothing. With a kubeconfig, it needs --file and
+    /// shows no deletions.
     Diff {
         /// A directory to preview in place of the whole folder.
         #[arg(value_name = "DIR", default_value = FOLDER)]
@@ -27,6 +30,8 @@ pub enum ManifestsCommand {
         /// A cluster configuration file whose `manifests` to preview.
         #[arg(short, long, value_name = "FILE")]
         file: Option<PathBuf>,
+        #[command(flatten)]
+        access: KubeconfigFlags,
     },
     /// List the objects that have left the folder, and delete them now.
     Prune {
@@ -41,14 +46,23 @@ pub enum ManifestsCommand {
 }
 
 pub fn run(command: &ManifestsCommand) -> Result<()> {
+    if let ManifestsCommand::Diff {
+        directory,
+        file,
+        access,
+    } = command
+        && let Some(api) = access.workstation_client()?
+    {
+        return diff_remotely(api, directory, file.as_deref());
+    }
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
-    local_control_plane()?;
+    super::setup::load_node_list()?;
     match command {
         ManifestsCommand::Apply => {
             files::write_file(PAUSED_FILE, None, true)?;
             apply()?;
         }
-        ManifestsCommand::Diff { directory, file } => {
+        ManifestsCommand::Diff { directory, file, .. } => {
             let config = file
                 .as_deref()
                 .map(|path| super::config::check(ConfigFile::read(path)?, None))
@@ -68,6 +82,16 @@ pub fn run(command: &ManifestsCommand) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn diff_remotely(api: ApiClient, directory: &Path, file: Option<&Path>) -> Result<()> {
+    let file = file.filter(|_| directory == Path::new(FOLDER)).context(
+        "with a kubeconfig, give only -f FILE; to preview a folder, run this command on its control plane node, without --kubeconfig and --context",
+    )?;
+    let config = super::config::check(ConfigFile::read(file)?, None)?;
+    let state = block_on(sync::preview_configured(api, &config.manifests))??;
+    output::line("objects that would be deleted are not shown; to see them, run this command on a control plane node");
+    print_result(&state)
 }
 
 /// Failures are only warnings, because an object may have to wait for the webhook of its operator.

@@ -2,11 +2,10 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use keelson_host::cluster::removal;
 use keelson_host::cluster::token::JoinToken;
-use keelson_host::cluster::{nodes, removal};
 use keelson_host::node::bundle::{JoinBundle, NodeDescription};
 use keelson_host::node::host_state::{HostState, InitMode};
 use keelson_host::node::maintenance::{self, Urgency};
@@ -20,8 +19,7 @@ use keelson_host::system::block_on;
 use keelson_host::system::output;
 use time::OffsetDateTime;
 
-use super::backup::{configured, record};
-use super::member::MembershipClient;
+use super::backup::configured;
 use super::{init_config, token, virtual_address};
 
 const OLD_ADDRESS_WARNING: &str = "still uses this node's old address";
@@ -84,10 +82,10 @@ pub struct JoinArguments {
     without_gateway: bool,
 }
 
-/// Add, reboot and remove nodes. Run on a control plane node.
+/// Add, reboot and remove nodes.
 #[derive(clap::Subcommand)]
 pub enum NodeCommand {
-    /// Issue credentials for a new node and write the bundle it joins with.
+    /// Issue credentials for a new node and write the bundle it joins with. Run on a control plane node.
     Add {
         /// Name of the node.
         #[arg(value_parser = node_name)]
@@ -102,33 +100,11 @@ pub enum NodeCommand {
         #[arg(long, value_name = "FILE")]
         output: PathBuf,
     },
-    /// Drain, reboot and uncordon nodes, one at a time. Also runs on a workstation.
+    /// Drain, reboot and uncordon nodes, one at a time.
     Reboot(super::reboot::RebootArguments),
-    /// Drain a node and remove it from the cluster. It cannot rejoin by itself.
-    Remove {
-        /// Name of the node.
-        #[arg(value_parser = node_name)]
-        name: String,
-        /// For a lost host: do not wait for its pods to be evicted. Implies --abandon-volumes.
-        #[arg(long)]
-        force: bool,
-        /// Continue even if it has volumes that no other node can use.
-        #[arg(long)]
-        abandon_volumes: bool,
-        /// First move its volumes of the default StorageClass to this node, one pod at a time.
-        #[arg(long, value_name = "NODE", value_parser = node_name, conflicts_with = "force")]
-        move_volumes_to: Option<String>,
-        /// List those volumes and change nothing.
-        #[arg(long)]
-        dry_run: bool,
-        /// How long to wait for its pods to be evicted.
-        #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = duration)]
-        timeout: Duration,
-    },
-}
-
-fn duration(text: &str) -> Result<Duration, String> {
-    times::duration::parse(text).ok_or_else(|| times::duration::expected(text))
+    /// Drain a node and remove it from the cluster. It cannot rejoin by itself. For a control plane node, run on
+    /// another one.
+    Remove(super::remove::RemoveArguments),
 }
 
 pub fn init(arguments: &InitArguments) -> Result<()> {
@@ -306,38 +282,7 @@ pub fn node(command: &NodeCommand) -> Result<()> {
             sync_node_list_or_warn(&mut node_list)?;
             add(&mut node_list, name, *address, *control_plane, output)
         }
-        NodeCommand::Remove {
-            name,
-            force,
-            abandon_volumes,
-            move_volumes_to,
-            dry_run,
-            timeout,
-        } => {
-            let mut node_list = load_node_list()?;
-            let is_own = node_list.local_node().is_some_and(|own| own.name == *name);
-            ensure!(
-                !is_own,
-                "{name} is this node; use `keelson reset` to remove it from the cluster"
-            );
-            let api = node_list.api()?;
-            let may_abandon = *abandon_volumes || *force;
-            if let Some(target) = move_volumes_to {
-                block_on(crate::volume::node_removal::move_away(
-                    &api,
-                    name,
-                    target,
-                    may_abandon,
-                    *dry_run,
-                ))??;
-            } else {
-                block_on(crate::volume::node_removal::check_removal(&api, name, may_abandon))??;
-            }
-            if *dry_run {
-                return block_on(removal::ensure_known(&api, name))?;
-            }
-            remove(&mut node_list, name, *force, *timeout)
-        }
+        NodeCommand::Remove(arguments) => super::remove::run(arguments),
     }
 }
 
@@ -360,31 +305,6 @@ fn add(node_list: &mut NodeList, name: &str, address: IpAddr, control_plane: boo
     ));
     if control_plane && node_list.count_control_planes() == 2 {
         output::note(TWO_CONTROL_PLANES_WARNING);
-    }
-    Ok(())
-}
-
-fn remove(node_list: &mut NodeList, name: &str, forced: bool, timeout: Duration) -> Result<()> {
-    let cluster_nodes = block_on(async { nodes::list(&node_list.api()?).await })??;
-    let server = cluster_nodes
-        .iter()
-        .find(|machine| machine.name == name && machine.control_plane);
-    let was_node = block_on(async { removal::remove(&node_list.api()?, name, forced, timeout).await })??;
-    if let Some(server) = server {
-        node_list.merge_cluster_nodes(&cluster_nodes);
-        let servers = MembershipClient::at(node_list.servers())?;
-        block_on(servers.remove_at(&server.server()))??;
-    }
-    let was_listed = node_list.remove(name)?;
-    ensure!(was_node || was_listed, "node {name} not found; see `kubectl get nodes`");
-    output::line(format_args!(
-        "removed {name} from the cluster; run `keelson reset` on it to clean up"
-    ));
-    let record = block_on(async { record::read(&node_list.api()?).await })?;
-    if matches!(record, Ok(Some(record)) if record.machine == name) && !configured::is_set() {
-        output::line(format_args!(
-            "{name} was taking the cluster's daily backups; to continue them, set `backup` in the cluster configuration, or run `keelson backup enable` here with the same options"
-        ));
     }
     Ok(())
 }

@@ -40,7 +40,7 @@ pub fn read() -> Result<BTreeMap<UpgradeComponent, InstalledComponent>> {
     }
     ensure!(
         found.values().any(|installed| installed.is_enabled),
-        "no Keelson daemon is enabled on this host; set it up with `keelson init` or `keelson join`"
+        "no Keelson daemon is enabled on this host; run this command on a node, or upgrade the whole cluster with `keelson apply`"
     );
     let beside = found
         .get(&UpgradeComponent::Kubelet)
