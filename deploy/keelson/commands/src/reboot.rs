@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use api::Object;
 use api::core::v1::Node;
+use api::policy::v1::PodDisruptionBudget;
 use keelson_api::node_agent::NodeAgentSpec;
 use keelson_api::node_operation::{
     self as kind, COMMAND_ANNOTATION, NodeOperationSpec, NodeState, OperationType, Phase, Step,
@@ -308,8 +309,8 @@ impl Reboot<'_> {
     }
 
     async fn print_plan(&self, nodes: &[ClusterNode]) -> Result<()> {
-        let volumes = self.api.list("/api/v1/persistentvolumes", "").await?;
-        let objects = self.api.list("/api/v1/nodes", "").await?;
+        let volumes = self.api.list_objects("/api/v1/persistentvolumes").await?;
+        let objects = nodes::list_objects(self.api).await?;
         output::line("plan:");
         for ClusterNode { name, .. } in nodes {
             output::line(format_args!("  {name}: drain and reboot"));
@@ -318,26 +319,24 @@ impl Reboot<'_> {
                 .iter()
                 .filter(|pod| drain::is_evictable(pod))
             {
-                let key = workloads::key(pod);
+                let key = pod.key();
                 if let Some(reason) = drain::why_pinned(pod, &objects, &volumes) {
                     output::line(format_args!("    {key} cannot move, and is down meanwhile: {reason}"));
                 }
                 if drain::is_evicted_for_reboot(pod)
-                    && pod["spec"]["volumes"]
-                        .as_array()
-                        .into_iter()
-                        .flatten()
-                        .any(|volume| volume["emptyDir"].is_object())
+                    && workloads::volumes(pod).iter().any(|volume| volume.empty_dir.is_some())
                 {
                     output::line(format_args!("    {key} loses the contents of its emptyDir volumes"));
                 }
             }
         }
-        for budget in self.api.list("/apis/policy/v1/poddisruptionbudgets", "").await? {
-            if budget["status"]["disruptionsAllowed"] == 0 && budget["status"]["expectedPods"] != 0 {
+        let budgets: Vec<PodDisruptionBudget> = self.api.list_objects("/apis/policy/v1/poddisruptionbudgets").await?;
+        for budget in budgets {
+            let status = budget.status.as_ref();
+            if status.is_some_and(|status| status.disruptions_allowed == Some(0) && status.expected_pods != Some(0)) {
                 output::line(format_args!(
                     "warning: the PodDisruptionBudget {} allows no eviction now",
-                    workloads::key(&budget)
+                    budget.key()
                 ));
             }
         }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use volume_backup::RepositoryPath;
 
 use crate::cluster::api::ApiClient;
-use crate::cluster::workloads::claim_names;
+use crate::cluster::workloads::{claim_names, has_terminated};
 
 pub const VOLUMES: &str = "/api/v1/persistentvolumes";
 
@@ -47,13 +47,10 @@ impl ClaimName {
     /// The pods that use the claim and have not terminated.
     pub async fn pods(&self, api: &ApiClient) -> Result<Vec<Pod>> {
         let mut pods = api
-            .list(&format!("/api/v1/namespaces/{}/pods", self.namespace), "")
+            .list_objects(&format!("/api/v1/namespaces/{}/pods", self.namespace))
             .await?;
-        pods.retain(|pod| {
-            let has_terminated = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
-            !has_terminated && claim_names(pod).contains(&self.name)
-        });
-        Ok(pods.into_iter().map(Pod::from_value).collect::<Result<_, _>>()?)
+        pods.retain(|pod| !has_terminated(pod) && claim_names(pod).contains(&self.name));
+        Ok(pods)
     }
 }
 

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail, ensure};
-use api::Object;
 use api::core::v1::Node;
 use serde_json::Value;
 
@@ -36,21 +35,21 @@ impl ClusterNode {
 }
 
 pub async fn get(api: &ApiClient, name: &str) -> Result<Option<Node>> {
-    let node = api
-        .get_optional(&format!("/api/v1/nodes/{}", percent_encode(name)))
-        .await?;
-    Ok((!node.is_null()).then(|| Node::from_value(node)).transpose()?)
+    api.get_object(&format!("/api/v1/nodes/{}", percent_encode(name))).await
 }
 
 pub async fn list_objects(api: &ApiClient) -> Result<Vec<Node>> {
-    let nodes = api.list("/api/v1/nodes", "").await?.into_iter();
-    nodes.map(|node| Ok(Node::from_value(node)?)).collect()
+    api.list_objects("/api/v1/nodes").await
 }
 
 /// The status of a condition, such as `True`.
 pub fn condition<'a>(node: &'a Node, r#type: &str) -> Option<&'a str> {
     let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
     Some(&conditions.find(|condition| condition.type_ == r#type)?.status)
+}
+
+pub fn is_ready(node: &Node) -> bool {
+    condition(node, "Ready") == Some("True")
 }
 
 pub fn boot_id(node: &Node) -> &str {

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use ::api::Object;
+use ::api::core::v1::Pod;
 use anyhow::{Result, anyhow, bail};
 use keelson_api::names::REMOVED_NODE_PREFIX;
 use serde_json::{Value, json};
 
 use super::api::{self, ApiClient};
-use super::{drain, workloads};
+use super::{drain, nodes, workloads};
 use crate::system::output;
 
 const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
@@ -17,23 +19,20 @@ const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissio
 /// the name even if not: the host of a Node that was deleted with kubectl still has valid credentials.
 pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration) -> Result<bool> {
     let path = format!("/api/v1/nodes/{name}");
-    let node = match api.get(&path).await {
-        Err(error) if api::is_not_found(&error) => {
-            if forced {
-                block_registration(api, name).await?;
-                output::line(format_args!(
-                    "there is no Node named {name}, so check the name; the API now refuses any host with it until that joins again"
-                ));
-            }
-            return Ok(false);
+    let Some(node) = nodes::get(api, name).await? else {
+        if forced {
+            block_registration(api, name).await?;
+            output::line(format_args!(
+                "there is no Node named {name}, so check the name; the API now refuses any host with it until that joins again"
+            ));
         }
-        node => node?,
+        return Ok(false);
     };
     let delete = async || {
         block_registration(api, name).await?;
         api.delete(&path).await
     };
-    if forced || !workloads::has_condition(&node, "Ready") {
+    if forced || !nodes::is_ready(&node) {
         return delete().await;
     }
     api.patch(&path, &json!({ "spec": { "unschedulable": true } })).await?;
@@ -49,12 +48,12 @@ pub async fn remove(api: &ApiClient, name: &str, forced: bool, timeout: Duration
     delete().await.map_err(|error| cordoned(error, again))
 }
 
-fn warn_of_unmanaged(pods: &[Value]) {
+fn warn_of_unmanaged(pods: &[Pod]) {
     for pod in pods {
-        if drain::is_evictable(pod) && workloads::controller(pod).is_none() {
+        if drain::is_evictable(pod) && pod.controller().is_none() {
             output::line(format_args!(
                 "evicting {}, which has no controller and will not be replaced",
-                workloads::key(pod)
+                pod.key()
             ));
         }
     }

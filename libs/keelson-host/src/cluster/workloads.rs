@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use diagnosis::Json;
+use api::Object;
+use api::apps::v1::{DaemonSet, ReplicaSet, StatefulSet};
+use api::core::v1::{Node, Pod, Volume};
 pub use keelson_api::node_operation::Baseline;
-use serde_json::Value;
 
 use super::api::ApiClient;
+use super::nodes;
 use super::rollout::retry;
 
 /// The kubelet looks for pressure every ten seconds.
@@ -16,19 +18,27 @@ pub const OBSERVATION_PERIOD: Duration = Duration::from_secs(12);
 /// How long a pod may be unready, such as one that exited when an API server restarted.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const PRESSURE_CONDITIONS: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
+pub const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 pub const OVERRIDE_ADVICE: &str = "if that is intended or unrelated, add --ignore-workloads";
 
 /// The PersistentVolumeClaims of a pod, including those of its ephemeral volumes.
-pub fn claim_names(pod: &Value) -> Vec<String> {
+pub fn claim_names(pod: &Pod) -> Vec<String> {
     let mut names = Vec::new();
-    for volume in pod["spec"]["volumes"].items() {
-        if let Some(name) = volume["persistentVolumeClaim"]["claimName"].as_str() {
-            names.push(name.to_owned());
-        } else if volume["ephemeral"].is_object() {
-            names.push(format!("{}-{}", pod.name(), volume["name"].text()));
+    for volume in volumes(pod) {
+        if let Some(source) = &volume.persistent_volume_claim {
+            names.push(source.claim_name.clone());
+        } else if volume.ephemeral.is_some() {
+            names.push(format!("{}-{}", pod.name(), volume.name));
         }
     }
     names
+}
+
+pub fn volumes(pod: &Pod) -> &[Volume] {
+    pod.spec
+        .as_ref()
+        .and_then(|spec| spec.volumes.as_deref())
+        .unwrap_or_default()
 }
 
 #[derive(clap::Args)]
@@ -53,77 +63,64 @@ impl WorkloadsFlag {
             .collect()
     }
 
-    pub fn ignores(&self, pod: &Value) -> bool {
-        self.ignore_namespace
-            .iter()
-            .any(|name| pod["metadata"]["namespace"] == *name)
+    pub fn ignores(&self, pod: &Pod) -> bool {
+        self.ignore_namespace.iter().any(|name| name == pod.namespace())
     }
 }
 
-pub fn has_condition(object: &Value, kind: &str) -> bool {
-    let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.any(|condition| condition["type"] == kind && condition["status"] == "True")
+pub fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// `namespace/name`.
-pub fn key(object: &Value) -> String {
-    ["namespace", "name"]
-        .map(|field| object["metadata"][field].as_str().unwrap_or_default())
-        .join("/")
+pub(crate) fn has_terminated(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 /// Whether it is the mirror of a static pod.
-pub fn is_static(pod: &Value) -> bool {
-    !pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_null()
+pub fn is_static(pod: &Pod) -> bool {
+    pod.annotations().contains_key(MIRROR_ANNOTATION)
 }
 
-pub fn controller(pod: &Value) -> Option<&Value> {
-    pod["metadata"]["ownerReferences"]
-        .as_array()?
-        .iter()
-        .find(|owner| owner["controller"] == true)
-}
-
-pub async fn pods_on(api: &ApiClient, node: &str) -> Result<Vec<Value>> {
-    api.list(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{node}"), "")
+pub async fn pods_on(api: &ApiClient, node: &str) -> Result<Vec<Pod>> {
+    api.list_objects(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{node}"))
         .await
-}
-
-pub(super) fn uid(pod: &Value) -> &str {
-    pod["metadata"]["uid"].text()
 }
 
 /// A node before a change.
 pub async fn take_baseline(api: &ApiClient, node: &str) -> Result<Baseline> {
-    let object = api.get_optional(&format!("/api/v1/nodes/{node}")).await?;
+    let object = nodes::get(api, node).await?.unwrap_or_default();
     Ok(baseline(node, &object, &pods_on(api, node).await?))
 }
 
-fn baseline(name: &str, node: &Value, pods: &[Value]) -> Baseline {
-    let pressure = PRESSURE_CONDITIONS.into_iter().filter(|kind| has_condition(node, kind));
-    let ready = pods.iter().filter(|pod| has_condition(pod, "Ready"));
+fn baseline(name: &str, node: &Node, pods: &[Pod]) -> Baseline {
+    let ready = pods.iter().filter(|pod| is_ready(pod));
     Baseline {
         node: name.to_owned(),
-        pressure: pressure.map(String::from).collect(),
-        ready_pod_uids: ready.map(|pod| uid(pod).to_owned()).collect(),
+        pressure: pressure(node).map(String::from).collect(),
+        ready_pod_uids: ready.map(|pod| pod.uid().to_owned()).collect(),
     }
 }
 
-fn new_pressure(baseline: &Baseline, node: &Value) -> Option<&'static str> {
+fn pressure(node: &Node) -> impl Iterator<Item = &'static str> {
     PRESSURE_CONDITIONS
         .into_iter()
-        .find(|kind| has_condition(node, kind) && !baseline.pressure.iter().any(|previous| previous == kind))
+        .filter(move |kind| nodes::condition(node, kind) == Some("True"))
+}
+
+fn new_pressure(baseline: &Baseline, node: &Node) -> Option<&'static str> {
+    pressure(node).find(|kind| !baseline.pressure.iter().any(|previous| previous == kind))
 }
 
 /// A pod that was deleted or ran to its end does not count. Without pressure, an eviction is for its own limits.
-fn is_harmed(baseline: &Baseline, pod: &Value) -> bool {
-    let status = &pod["status"];
-    let has_finished = (status["phase"] == "Succeeded" || status["phase"] == "Failed")
-        && matches!(status["reason"].as_str(), None | Some("DeadlineExceeded" | "Evicted"));
-    baseline.ready_pod_uids.iter().any(|ready| ready == uid(pod))
-        && !has_condition(pod, "Ready")
+fn is_harmed(baseline: &Baseline, pod: &Pod) -> bool {
+    let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
+    let has_finished = has_terminated(pod) && matches!(reason, None | Some("DeadlineExceeded" | "Evicted"));
+    baseline.ready_pod_uids.iter().any(|ready| ready == pod.uid())
+        && !is_ready(pod)
         && !has_finished
-        && pod["metadata"]["deletionTimestamp"].is_null()
+        && !pod.is_deleting()
 }
 
 /// What has become worse on a node.
@@ -138,13 +135,16 @@ pub enum Harm {
 
 pub async fn find_harm(api: &ApiClient, baseline: &Baseline, ignored_namespaces: &[String]) -> Result<Option<Harm>> {
     let node = baseline.node.clone();
-    if let Some(condition) = new_pressure(baseline, &api.get_optional(&format!("/api/v1/nodes/{node}")).await?) {
+    if let Some(condition) = new_pressure(baseline, &nodes::get(api, &node).await?.unwrap_or_default()) {
         return Ok(Some(Harm::Pressure { node, condition }));
     }
     let pods = pods_on(api, &node).await?;
-    let counts = |pod: &&Value| !ignored_namespaces.iter().any(|name| name == pod.namespace());
+    let counts = |pod: &&Pod| !ignored_namespaces.iter().any(|name| name == pod.namespace());
     let harmed = pods.iter().filter(counts).find(|pod| is_harmed(baseline, pod));
-    Ok(harmed.map(|pod| Harm::UnreadyPod { node, pod: key(pod) }))
+    Ok(harmed.map(|pod| Harm::UnreadyPod {
+        node,
+        pod: pod.key().to_string(),
+    }))
 }
 
 /// Fails at once on new pressure, and otherwise if the pods that were Ready do not recover.
@@ -170,7 +170,7 @@ impl ReadyReplicas {
                 .filter_map(|pod| Some((workload_path(pod)?, 0))),
         );
         for (path, count) in &mut counts {
-            [*count, _] = ready_and_desired(&api.get_optional(path).await?);
+            *count = Replicas::read(api, path).await?.ready;
         }
         Ok(Self(counts))
     }
@@ -178,50 +178,113 @@ impl ReadyReplicas {
     /// Fails until each has as many again, or as many as it now wants.
     pub async fn check(&self, api: &ApiClient) -> Result<()> {
         for (path, before) in &self.0 {
-            let workload = api.get_optional(path).await?;
-            let [ready, desired] = ready_and_desired(&workload);
+            let Replicas {
+                workload,
+                ready,
+                desired,
+            } = Replicas::read(api, path).await?;
             ensure!(
                 ready >= desired.min(*before),
-                "the {} {} has {ready} of its {before} Ready pods",
-                workload["kind"].as_str().unwrap_or_default(),
-                key(&workload)
+                "the {workload} has {ready} of its {before} Ready pods"
             );
         }
         Ok(())
     }
 }
 
-fn workload_path(pod: &Value) -> Option<String> {
-    let owner = controller(pod)?;
-    let kind = ["ReplicaSet", "StatefulSet", "DaemonSet"]
-        .into_iter()
-        .find(|kind| owner["kind"] == *kind)?;
-    let name = owner["name"].as_str().filter(|name| diagnosis::is_plain_name(name))?;
-    Some(format!(
-        "/apis/apps/v1/namespaces/{}/{}s/{name}",
-        pod["metadata"]["namespace"].as_str()?,
-        kind.to_lowercase()
-    ))
+fn workload_path(pod: &Pod) -> Option<String> {
+    let owner = pod.controller()?;
+    let is_known = matches!(owner.kind.as_str(), "ReplicaSet" | "StatefulSet" | "DaemonSet");
+    (is_known && diagnosis::is_plain_name(&owner.name)).then(|| {
+        format!(
+            "/apis/apps/v1/namespaces/{}/{}s/{}",
+            pod.namespace(),
+            owner.kind.to_lowercase(),
+            owner.name
+        )
+    })
 }
 
-fn ready_and_desired(workload: &Value) -> [u64; 2] {
-    let status = &workload["status"];
-    let counts = if workload["kind"] == "DaemonSet" {
-        [&status["numberReady"], &status["desiredNumberScheduled"]]
-    } else {
-        [&status["readyReplicas"], &workload["spec"]["replicas"]]
-    };
-    counts.map(|count| count.as_u64().unwrap_or(0))
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Replicas {
+    /// Its kind, namespace and name.
+    workload: String,
+    ready: u64,
+    desired: u64,
+}
+
+impl Replicas {
+    /// `path` is from [`workload_path`]. A workload that has been deleted wants no replicas.
+    async fn read(api: &ApiClient, path: &str) -> Result<Self> {
+        let replicas = match path.rsplit('/').nth(1) {
+            Some("replicasets") => api.get_object(path).await?.as_ref().map(Self::of_replica_set),
+            Some("statefulsets") => api.get_object(path).await?.as_ref().map(Self::of_stateful_set),
+            Some("daemonsets") => api.get_object(path).await?.as_ref().map(Self::of_daemon_set),
+            _ => bail!("{path} is not the path of a ReplicaSet, StatefulSet or DaemonSet"),
+        };
+        Ok(replicas.unwrap_or_default())
+    }
+
+    fn of_replica_set(set: &ReplicaSet) -> Self {
+        let ready = set.status.as_ref().and_then(|status| status.ready_replicas);
+        Self::new(set, ready, set.spec.replicas)
+    }
+
+    fn of_stateful_set(set: &StatefulSet) -> Self {
+        let ready = set.status.as_ref().and_then(|status| status.ready_replicas);
+        Self::new(set, ready, set.spec.replicas)
+    }
+
+    fn of_daemon_set(set: &DaemonSet) -> Self {
+        let status = set.status.as_ref();
+        let ready = status.map(|status| status.number_ready);
+        Self::new(set, ready, status.map(|status| status.desired_number_scheduled))
+    }
+
+    fn new<K: Object>(workload: &K, ready: Option<i32>, desired: Option<i32>) -> Self {
+        let count = |count: Option<i32>| u64::try_from(count.unwrap_or(0)).unwrap_or(0);
+        Self {
+            workload: format!("{} {}", K::KIND, workload.key()),
+            ready: count(ready),
+            desired: count(desired),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
-    fn with_condition(kind: &str) -> Value {
-        json!({"metadata": {"uid": "a"}, "status": {"conditions": [{"type": kind, "status": "True"}]}})
+    fn object<K: Object>(value: Value) -> K {
+        K::from_value(value).expect("a valid object")
+    }
+
+    fn with_condition<K: Object>(kind: &str) -> K {
+        object(json!({"metadata": {"uid": "a"}, "status": {"conditions": [{"type": kind, "status": "True"}]}}))
+    }
+
+    #[test]
+    fn replicas_of_each_kind_are_counted() {
+        let metadata = json!({"namespace": "a", "name": "b"});
+        let set = json!({"metadata": metadata, "spec": {"replicas": 3}, "status": {"readyReplicas": 2}});
+        let daemons = json!({"metadata": metadata, "status": {"numberReady": 2, "desiredNumberScheduled": 3}});
+        for (kind, counted) in [
+            ("ReplicaSet", Replicas::of_replica_set(&object(set.clone()))),
+            ("StatefulSet", Replicas::of_stateful_set(&object(set))),
+            ("DaemonSet", Replicas::of_daemon_set(&object(daemons))),
+        ] {
+            let workload = format!("{kind} a/b");
+            assert_eq!(
+                counted,
+                Replicas {
+                    workload,
+                    ready: 2,
+                    desired: 3
+                }
+            );
+        }
     }
 
     #[test]
@@ -239,11 +302,11 @@ mod tests {
             ("a", None, "Failed", Some("Evicted"), false),
             ("a", None, "Failed", None, false),
             ("a", None, "Succeeded", None, false),
-            ("a", Some("now"), "Running", None, false),
+            ("a", Some("2027-01-01T00:00:00Z"), "Running", None, false),
             ("new", None, "Pending", None, false),
         ] {
             let pod = json!({"metadata": {"uid": uid, "deletionTimestamp": deleted}, "status": {"phase": phase, "reason": reason}});
-            assert_eq!(is_harmed(&baseline, &pod), expected, "{pod}");
+            assert_eq!(is_harmed(&baseline, &object(pod.clone())), expected, "{pod}");
         }
     }
 }

@@ -1,14 +1,16 @@
 //! Names the volumes that a node takes with it when it leaves the cluster, and moves them away.
 
 use anyhow::{Result, ensure};
-use diagnosis::volume_fits_node;
+use api::Object;
+use api::core::v1::{Node, PersistentVolume};
 use keelson_host::backups::claims::VOLUMES;
 use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::nodes;
 use keelson_host::node::node_volumes::describe;
 use keelson_host::system::output;
 use local_volumes::legacy::MoveOrder;
 use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
-use serde_json::{Value, json};
+use predicates::volume::is_accessible_from;
 use volume_planning::moves::{MoveOptions, is_movable, plan};
 
 use super::moves;
@@ -36,7 +38,7 @@ pub(crate) async fn move_away(
     let mut movable = Vec::new();
     let mut others = Vec::new();
     for volume in &tied {
-        let volume_name = volume["metadata"]["name"].as_str().unwrap_or_default();
+        let volume_name = volume.name();
         match objects.volume(volume_name) {
             // The drain deletes it with its pod.
             Some(found) if objects.is_ephemeral(found) => {}
@@ -71,22 +73,18 @@ pub(crate) async fn move_away(
     }
     // A pod may have got a new volume on the node meanwhile.
     let mut left = list_tied(api, name).await?;
-    left.retain(|volume| {
-        !tied
-            .iter()
-            .any(|other| other["metadata"]["name"] == volume["metadata"]["name"])
-    });
+    left.retain(|volume| !tied.iter().any(|other| other.name() == volume.name()));
     check_abandoned(name, &left, may_abandon, "run this command again")
 }
 
-async fn list_tied(api: &ApiClient, name: &str) -> Result<Vec<Value>> {
-    let mut volumes = api.list(VOLUMES, "").await?;
-    volumes.retain(|volume| MoveOrder::from_object(volume).is_none());
-    let nodes = api.list("/api/v1/nodes", "").await?;
+async fn list_tied(api: &ApiClient, name: &str) -> Result<Vec<PersistentVolume>> {
+    let mut volumes: Vec<PersistentVolume> = api.list_objects(VOLUMES).await?;
+    volumes.retain(|volume| MoveOrder::from_annotations(volume.annotations()).is_none());
+    let nodes = nodes::list_objects(api).await?;
     Ok(tied_to(name, &volumes, &nodes).into_iter().cloned().collect())
 }
 
-fn check_abandoned(name: &str, tied: &[Value], may_be_abandoned: bool, remedy: &str) -> Result<()> {
+fn check_abandoned(name: &str, tied: &[PersistentVolume], may_be_abandoned: bool, remedy: &str) -> Result<()> {
     if tied.is_empty() {
         return Ok(());
     }
@@ -94,7 +92,7 @@ fn check_abandoned(name: &str, tied: &[Value], may_be_abandoned: bool, remedy: &
         "only {name} has these volumes; without it, their pods cannot start:"
     ));
     for volume in tied {
-        output::line(format_args!("  {}", describe(volume)));
+        output::line(format_args!("  {}", describe(&volume.to_value())));
     }
     ensure!(
         may_be_abandoned,
@@ -105,48 +103,64 @@ fn check_abandoned(name: &str, tied: &[Value], may_be_abandoned: bool, remedy: &
 }
 
 /// The volumes that have been claimed, and that only this node can use.
-fn tied_to<'a>(name: &str, volumes: &'a [Value], nodes: &[Value]) -> Vec<&'a Value> {
-    let (own, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node["metadata"]["name"] == name);
+fn tied_to<'a>(name: &str, volumes: &'a [PersistentVolume], nodes: &[Node]) -> Vec<&'a PersistentVolume> {
+    let (own, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.name() == name);
     // The Node may have been deleted with kubectl.
-    let assumed = json!({"metadata": {"name": name}});
+    let mut assumed = Node::default();
+    assumed.metadata.name = Some(name.to_owned());
     let node = own.first().copied().unwrap_or(&assumed);
     // A kubelet can set its hostname label to any value, and two hosts can have the same one.
-    let hostnames = [&node["metadata"]["name"], &node["metadata"]["labels"][HOSTNAME_LABEL]];
+    let hostnames = [Some(name), hostname(node)];
     let own = [node.clone(), with_name_as_hostname(node)];
     let others = Vec::from_iter(others.into_iter().map(|other| {
-        if hostnames.contains(&&other["metadata"]["labels"][HOSTNAME_LABEL]) {
+        if hostnames.contains(&hostname(other)) {
             with_name_as_hostname(other)
         } else {
             other.clone()
         }
     }));
-    let is_tied = |volume: &&Value| {
-        let metadata = &volume["metadata"];
-        let fits = |node: &Value| volume_fits_node(volume, node);
-        match metadata["labels"][NODE_LABEL].as_str() {
+    let is_tied = |volume: &&PersistentVolume| {
+        let fits = |node: &Node| is_accessible_from(volume, node.into());
+        let is_built_in = volume
+            .annotations()
+            .get(PROVISIONED_BY)
+            .is_some_and(|by| by == PROVISIONER);
+        match volume.labels().get(NODE_LABEL) {
             // No node can write this label.
-            Some(holder) if metadata["annotations"][PROVISIONED_BY] == PROVISIONER => holder == name,
+            Some(holder) if is_built_in => holder == name,
             _ => own.iter().any(fits) && !others.iter().any(fits),
         }
     };
-    let claimed = volumes.iter().filter(|volume| volume["spec"]["claimRef"].is_object());
-    claimed.filter(is_tied).collect()
+    let is_claimed = |volume: &&PersistentVolume| volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_some());
+    volumes.iter().filter(is_claimed).filter(is_tied).collect()
 }
 
-fn with_name_as_hostname(node: &Value) -> Value {
-    let mut node = node.clone();
-    node["metadata"]["labels"][HOSTNAME_LABEL] = node["metadata"]["name"].clone();
-    node
+fn hostname(node: &Node) -> Option<&str> {
+    node.labels().get(HOSTNAME_LABEL).map(String::as_str)
+}
+
+fn with_name_as_hostname(node: &Node) -> Node {
+    let mut renamed = node.clone();
+    let labels = renamed.metadata.labels.get_or_insert_default();
+    labels.insert(HOSTNAME_LABEL.to_owned(), node.name().to_owned());
+    renamed
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+
+    fn object<K: Object>(value: Value) -> K {
+        K::from_value(value).expect("a valid object")
+    }
 
     #[test]
     fn volume_is_tied_to_the_last_node_that_can_use_it() {
-        let nodes =
-            ["one", "two"].map(|name| json!({"metadata": {"name": name, "labels": {"disk": name, "zone": "a"}}}));
+        let nodes = ["one", "two"]
+            .map(|name| json!({"metadata": {"name": name, "labels": {"disk": name, "zone": "a"}}}))
+            .map(object);
         for (name, key, value, expected) in [
             ("one", "disk", "one", 1),
             ("one", "disk", "two", 0),
@@ -159,7 +173,8 @@ mod tests {
                 json!({"spec": {"claimRef": {}, "nodeAffinity": affinity}}),
                 json!({"spec": {"nodeAffinity": affinity}}),
                 json!({"spec": {"claimRef": {}}}),
-            ];
+            ]
+            .map(object);
             assert_eq!(tied_to(name, &volumes, &nodes).len(), expected, "{key}={value}");
         }
     }
@@ -169,10 +184,10 @@ mod tests {
         let term = json!({"matchExpressions": [{"key": HOSTNAME_LABEL, "operator": "In", "values": ["two"]}]});
         let spec = json!({"claimRef": {}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
         let built_in = |node: &str| json!({"metadata": {"labels": {NODE_LABEL: node}, "annotations": {PROVISIONED_BY: PROVISIONER}}, "spec": spec});
-        let volumes = [built_in("two"), built_in("one"), json!({"spec": spec})];
+        let volumes = [built_in("two"), built_in("one"), json!({"spec": spec})].map(object);
         for hostnames in [["one", "two"], ["two", "two"], ["one", "other"]] {
             let node = |(name, hostname)| json!({"metadata": {"name": name, "labels": {HOSTNAME_LABEL: hostname}}});
-            let nodes = Vec::from_iter(["one", "two"].into_iter().zip(hostnames).map(node));
+            let nodes = Vec::from_iter(["one", "two"].into_iter().zip(hostnames).map(node).map(object));
             assert_eq!(
                 tied_to("two", &volumes, &nodes),
                 [&volumes[0], &volumes[2]],

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use diagnosis::Json;
+use api::Object;
+use api::core::v1::Pod;
 use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::nodes;
 use keelson_host::cluster::rollout::retry;
 use keelson_host::cluster::workloads::{
-    Baseline, OBSERVATION_PERIOD, WorkloadsFlag, check_baseline, has_condition, is_static, pods_on, take_baseline,
+    Baseline, OBSERVATION_PERIOD, WorkloadsFlag, check_baseline, is_ready, is_static, pods_on, take_baseline,
 };
 use keelson_host::config::ClusterConfig;
-use serde_json::Value;
 
 use super::check::drains;
-use super::objects::qualified_name;
 use super::plan::Direction;
 use super::report::{Report, abbreviated};
 
@@ -30,6 +30,7 @@ pub async fn ensure_drained(api: &ApiClient, config: &ClusterConfig, node: &str,
         ))
     };
     let (pods, volumes) = retry(API_TIMEOUT, read).await?;
+    let pods = Vec::from_iter(pods.iter().map(Pod::to_value));
     let mut report = Report::default();
     drains::check(config, direction, &pods, &volumes, &mut report);
     report.print();
@@ -43,15 +44,15 @@ pub async fn ensure_drained(api: &ApiClient, config: &ClusterConfig, node: &str,
 pub struct NodeBeforeSwitch {
     baseline: Baseline,
     /// The container IDs of the Ready pods, by their UID.
-    containers: BTreeMap<String, Vec<Value>>,
+    containers: BTreeMap<String, Vec<Option<String>>>,
 }
 
 impl NodeBeforeSwitch {
     pub async fn read(api: &ApiClient, node: &str) -> Result<Self> {
         let read = async || Ok((pods_on(api, node).await?, take_baseline(api, node).await?));
         let (pods, baseline) = retry(API_TIMEOUT, read).await?;
-        let stable = pods.iter().filter(|pod| has_condition(pod, "Ready") && !is_static(pod));
-        let containers = stable.map(|pod| (pod["metadata"]["uid"].text().to_owned(), container_ids(pod)));
+        let stable = pods.iter().filter(|pod| is_ready(pod) && !is_static(pod));
+        let containers = stable.map(|pod| (pod.uid().to_owned(), container_ids(pod)));
         Ok(Self {
             baseline,
             containers: containers.collect(),
@@ -62,10 +63,11 @@ impl NodeBeforeSwitch {
     pub async fn verify(&self, api: &ApiClient, direction: Direction, flags: &WorkloadsFlag) -> Result<()> {
         let name = &self.baseline.node;
         retry(READY_TIMEOUT, async || {
-            let node = api.get(&format!("/api/v1/nodes/{name}")).await?;
-            let is_keelson = node["status"]["nodeInfo"]["kubeletVersion"].text().contains("keelson");
+            let node = nodes::get(api, name).await?.unwrap_or_default();
+            let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+            let is_keelson = info.is_some_and(|info| info.kubelet_version.contains("keelson"));
             ensure!(
-                is_keelson == (direction == Direction::ToKeelson) && has_condition(&node, "Ready"),
+                is_keelson == (direction == Direction::ToKeelson) && nodes::is_ready(&node),
                 "{name} is not Ready with its new kubelet; see `journalctl -u kubelet` there"
             );
             Ok(())
@@ -77,11 +79,11 @@ impl NodeBeforeSwitch {
         tokio::time::sleep(OBSERVATION_PERIOD).await;
         check_baseline(api, &self.baseline, flags).await?;
         let pods = retry(API_TIMEOUT, async || pods_on(api, name).await).await?;
-        let has_restarted = |pod: &&Value| {
-            let before = self.containers.get(pod["metadata"]["uid"].text());
+        let has_restarted = |pod: &&Pod| {
+            let before = self.containers.get(pod.uid());
             !flags.ignores(pod) && before.is_some_and(|before| *before != container_ids(pod))
         };
-        let restarted = Vec::from_iter(pods.iter().filter(has_restarted).map(qualified_name));
+        let restarted = Vec::from_iter(pods.iter().filter(has_restarted).map(|pod| pod.key().to_string()));
         ensure!(
             restarted.is_empty(),
             "{name} is switched, but containers of {} have restarted; find out why before you continue",
@@ -91,13 +93,12 @@ impl NodeBeforeSwitch {
     }
 }
 
-fn container_ids(pod: &Value) -> Vec<Value> {
-    let mut ids = Vec::from_iter(
-        pod["status"]["containerStatuses"]
-            .items()
-            .iter()
-            .map(|status| status["containerID"].clone()),
-    );
-    ids.sort_by(|a, b| a.text().cmp(b.text()));
+fn container_ids(pod: &Pod) -> Vec<Option<String>> {
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| status.container_statuses.iter().flatten());
+    let mut ids = Vec::from_iter(statuses.map(|status| status.container_id.clone()));
+    ids.sort();
     ids
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use diagnosis::Json as _;
 use jiff::Timestamp;
 use keelson_api::volume_operation::{NODE_ERROR, Phase};
 use keelson_api::volume_restore::{RestoreStep, VolumeRestoreSpec, VolumeRestoreStatus};
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::workloads::has_condition;
 use keelson_host::system::output;
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::RestoreStatus;
@@ -154,7 +154,7 @@ pub(super) async fn cancel(api: &ApiClient, claim: &ClaimName) -> Result<()> {
     let object = claim.get(api).await?;
     // An earlier restore may have created the claim, and pods may have written to it since.
     if is_restored_volume_name(object["spec"]["volumeName"].as_str().unwrap_or_default())
-        && !has_condition(&object, CREATED_CONDITION)
+        && object.condition(CREATED_CONDITION)["status"] != "True"
     {
         let report = LocalVolume::of_claim(api, claim).await?.annotation::<BackupStatus>();
         if report.is_none_or(|report| report.last_good.is_none()) {

@@ -5,7 +5,7 @@ use api::Object as _;
 use hyper::Method;
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
 use keelson_host::cluster::api::{ApiClient, JSON, status_code};
-use keelson_host::cluster::workloads::has_condition;
+use keelson_host::cluster::nodes;
 use keelson_host::system::output;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::restore::{ORIGIN_ANNOTATION, RestoreRequest, RestoreStatus};
@@ -48,7 +48,7 @@ async fn delete_misplaced_pods(api: &ApiClient, claim: &ClaimName, volume_node: 
             continue;
         };
         // No kubelet will confirm the end of a pod on a lost node.
-        let is_node_lost = !has_condition(&api.get_optional(&format!("/api/v1/nodes/{node}")).await?, "Ready");
+        let is_node_lost = !nodes::get(api, node).await?.as_ref().is_some_and(nodes::is_ready);
         let options = json!({"preconditions": {"uid": pod.uid()}, "gracePeriodSeconds": is_node_lost.then_some(0)});
         let path = format!("/api/v1/namespaces/{}/pods/{}", pod.namespace(), pod.name());
         let headers = [("accept", JSON), ("content-type", JSON)];

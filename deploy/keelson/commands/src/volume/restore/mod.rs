@@ -9,11 +9,11 @@ mod plan;
 use anyhow::{Context, Result, bail, ensure};
 use api::Object as _;
 use api::storage::v1::StorageClass;
+use diagnosis::Json as _;
 use jiff::Timestamp;
 use keelson_host::backups::claims::{ClaimName, LocalVolume, VOLUMES};
 use keelson_host::backups::repositories::{Repositories, RestorePoint};
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::workloads::has_condition;
 use keelson_host::system::{block_on, output};
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::ExistingData;
@@ -236,7 +236,7 @@ impl Planner<'_> {
         let has_backup = volume
             .annotation::<BackupStatus>()
             .is_some_and(|status| status.last_good.is_some());
-        Ok(has_backup || has_condition(&claim, CREATED_CONDITION))
+        Ok(has_backup || claim.condition(CREATED_CONDITION)["status"] == "True")
     }
 
     fn in_place(&self, volume: &LocalVolume, point: &RestorePoint) -> Result<Restore> {

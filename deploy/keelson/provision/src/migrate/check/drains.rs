@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use api::Object as _;
+use api::core::v1::Pod;
 use diagnosis::Json;
 use keelson_host::cluster::workloads::claim_names;
 use keelson_host::config::ClusterConfig;
@@ -42,7 +44,8 @@ fn held_resource(
     let spec = &pod["spec"];
     let containers = spec["containers"].items().iter().chain(spec["initContainers"].items());
     let limits = Vec::from_iter(containers.flat_map(|container| container["resources"]["limits"].pairs()));
-    let claims = claim_names(pod);
+    // The check of the import reports a pod that does not decode.
+    let claims = claim_names(&Pod::from_value(pod.clone()).unwrap_or_default());
     let volumes = Vec::from_iter(
         claims
             .iter()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use diagnosis::Json;
-use keelson_host::cluster::workloads::{controller, is_static};
+use keelson_host::cluster::workloads::MIRROR_ANNOTATION;
 use migration::{ImportIssue, ImportProblem};
 use serde_json::Value;
 
@@ -21,6 +21,15 @@ pub fn is_control_plane_pod(pod: &Value) -> bool {
     let node = pod["spec"]["nodeName"].text();
     let is_named = |name: &&str| pod.name() == format!("{name}-{node}");
     is_static(pod) && pod.namespace() == "kube-system" && CONTROL_PLANE_PODS.iter().any(is_named)
+}
+
+fn is_static(pod: &Value) -> bool {
+    !pod["metadata"]["annotations"][MIRROR_ANNOTATION].is_null()
+}
+
+fn controller(object: &Value) -> Option<&Value> {
+    let mut owners = object["metadata"]["ownerReferences"].items().iter();
+    owners.find(|owner| owner["controller"] == true)
 }
 
 pub(super) fn check_static_pods(pods: &[Value], report: &mut Report) {
