@@ -13,8 +13,16 @@ use lines::Line;
 #[path = "../../../integration-tests/src/manual.rs"]
 mod lines;
 
-/// Units of other software, and placeholders.
-const OTHER_UNITS: [&str; 5] = ["containerd", "nftables", "kubepods.slice", "DAEMON", "daemon-reload"];
+/// Transient units, units of other software, and placeholders.
+const OTHER_UNITS: [&str; 7] = [
+    "keelson-upgrade",
+    "keelson-volume-maintenance",
+    "containerd",
+    "nftables",
+    "kubepods.slice",
+    "DAEMON",
+    "daemon-reload",
+];
 
 fn manual() -> Vec<Line> {
     lines::lines(Path::new("../.."))
