@@ -43,7 +43,8 @@ pub(super) async fn change(
         }
         let value = secret_value(api, entry, &present).await?;
         // The next export would write it into the spec.
-        let message = format!("secretValues: {path:?} is not a secret key; set it in the spec");
+        let message =
+            format!("secretValues: {path:?} is not a secret key; check its spelling, and put other keys in the spec");
         ensure!(resource::is_secret(path, &value), InvalidSpec(message));
         values.insert(path.clone(), value);
     }
@@ -51,7 +52,7 @@ pub(super) async fn change(
         let new = resource::join(&spec.settings, &values)?.check(Some(&old))?;
         manifests::check(&new.manifests).map(|()| new)
     };
-    let new = check().map_err(|error| InvalidSpec(format!("{error:#}")))?;
+    let new = check().map_err(|error| InvalidSpec(format!("{error:#}").replace(":\n", ": ").replace('\n', "; ")))?;
     let live = config_objects::with_config_maps(api, &old).await?;
     let managed = config_staging::check_addresses(api, &old, &live, &new).await?;
     if [&managed, &old]
@@ -87,7 +88,7 @@ async fn secret_value(api: &ApiClient, entry: &SecretValue, present: &SecretValu
         let message = format!("secretValues: the cluster has no secret value for {path:?}; add a secretKeyRef");
         return Ok(present.ok_or(InvalidSpec(message))?.clone());
     };
-    // A passphrase is stored without the line break that its file ends with.
+    // A password is stored without the line break that its file ends with.
     let candidates = present
         .into_iter()
         .flat_map(|value| ["", "\n", "\r\n"].map(|end| format!("{value}{end}")));
@@ -105,7 +106,12 @@ async fn secret_value(api: &ApiClient, entry: &SecretValue, present: &SecretValu
         is_pinned(&value),
         "secretValues: {source} does not have the sha256 that {path:?} names; correct one of them"
     );
-    Ok(value)
+    let is_document = path.starts_with("/manifests/") || path.ends_with("/key_file");
+    Ok(if is_document {
+        value
+    } else {
+        value.trim_end_matches(['\r', '\n']).to_owned()
+    })
 }
 
 /// Stores that generation's spec as the next revision, and returns what it deletes or ends. `None` if the spec has changed

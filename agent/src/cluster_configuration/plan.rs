@@ -6,8 +6,8 @@ use keelson_host::cluster::config_resource::ClusterConfiguration;
 use keelson_host::cluster::config_store::digest;
 use serde_json::json;
 
-const DELETED: &str = "its NodeOperation was deleted before it ended";
-const CONFLICT: &str = "a command has changed the configuration, and this spec may predate that and undo it";
+const DELETED: &str = "its NodeOperation was deleted before it ended, so some nodes may have the change";
+const CONFLICT: &str = "a command has changed the configuration, and this spec would undo that; delete the object, which an agent creates again, and repeat the edit";
 
 pub(super) type Operation = client::TypedObject<NodeOperationSpec>;
 

@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use keelson_api::node_agent::NodeAgentSpec;
 use keelson_api::node_operation::{Baseline, CurrentNode, OPERATOR_ANNOTATION, Phase, Reconfigure};
+use keelson_host::backups;
 use keelson_host::cluster::config_store::{NotApproved, Revision, StoredConfig};
 use keelson_host::cluster::nodes::{self, ClusterNode};
 use keelson_host::cluster::rollout::{affects, describe, restarts_daemons};
@@ -10,11 +11,14 @@ use keelson_host::cluster::workloads::{self, ReadyReplicas};
 use keelson_host::cluster::{backup_record, config_history, config_objects, config_sealed, legacy, volume_backups};
 use keelson_host::config::ClusterConfig;
 use keelson_host::config::nodes::NodeSettings;
+use keelson_host::node::services;
+use keelson_host::system::host;
 
 use super::cluster::{LiveCluster, pending};
 use super::plan::{Outcome, Pass};
 use super::step::{Fatal, ObservedNode, Procedure};
 use crate::cluster_configuration;
+use crate::context::join;
 
 pub(super) struct ReconfigureProcedure<'a> {
     pub cluster: &'a LiveCluster<'a>,
@@ -80,7 +84,21 @@ impl ReconfigureProcedure<'_> {
         for (revision, origin) in [(&previous, "the first on record"), (&next, &origin)] {
             config_history::record(api, &mut stored.history, revision, origin).await?;
         }
-        self.end(stored).await
+        self.end(stored).await?;
+        // The command takes the first backup itself. If this fails, `keelson status` reports that there is none.
+        if self.settings.generation.is_some()
+            && next.sealed.backup.is_set()
+            && next.sealed.backup != previous.sealed.backup
+        {
+            let started = join(tokio::task::spawn_blocking(move || {
+                services::reconcile(&next.sealed)?;
+                host::run("systemctl", &["start", "--no-block", backups::SERVICE])
+            }));
+            if let Err(error) = started.await {
+                tracing::warn!("cannot start the first backup: {error:#}");
+            }
+        }
+        Ok(())
     }
 
     async fn end(&self, mut stored: StoredConfig) -> Result<()> {

@@ -54,7 +54,7 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
         "keelson status",
         "ClusterConfiguration: not applied: network.domain",
     );
-    run(one, "kubectl delete clusterconfiguration cluster");
+    assert!(run(one, "keelson config rollback").contains("discarded"));
     wait_for_state(one, "Applied");
     assert!(run(one, &commands[0]).contains("maxPods: 150"));
 
@@ -92,7 +92,7 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     assert!(run(one, &commands[0]).contains("username: later"));
 
     eprintln!("--- a Secret counts only with its digest");
-    run(one, "printf second-secret >password");
+    run(one, "echo second-secret >password");
     let digest = run(one, &commands[4]);
     one.write("object.yaml", manifests[0].replace("DIGEST", &digest[..64]).as_bytes());
     run(
@@ -106,7 +106,7 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
         &format!("kubectl delete secret -n kube-system registry; {}", commands[3]),
     );
     wait_for_state(one, "Applied");
-    assert!(run(one, "keelson config get").contains("second-secret"));
+    assert!(run(one, "keelson config get").contains("password: second-secret\n"));
     run(one, "kubectl delete secret -n kube-system registry");
     patch(one, r#"{"rollout": {"ignoreWorkloads": true}}"#);
     wait_for_state(one, "Applied");
@@ -128,6 +128,14 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     assert!(!run(one, &commands[0]).contains("sha256: "));
     assert!(!run(one, "kubectl get secrets -n kube-system").contains("keelson-config-values"));
     assert!(run(&workstation, &remote("apply -f cluster.yaml")).contains("has this configuration already"));
+    patch(one, r#"{"kubelet": {"maxPods": 152}}"#);
+    assert!(run(&workstation, &remote("rollback")).contains("discarded"));
+    wait_for_state(one, "Applied");
+    let kept = run(one, "keelson config get");
+    assert!(kept.contains("maxPods: 150") && kept.contains("third-secret"), "{kept}");
+    patch(one, r#"{"backup": {"keep": 3}}"#);
+    wait_for(one, "ls /var/backups/keelson", "keelson");
+    assert!(run(&workstation, &remote("diff -f cluster.yaml")).contains("- backup\n"));
     assert_fails(&workstation, &remote("get"), "only control plane nodes can decrypt");
     run(
         &workstation,

@@ -164,21 +164,19 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
 
 fn rollback(revision: Option<usize>, workloads: &WorkloadsFlag, access: &KubeconfigFlags) -> Result<()> {
     let earlier = |cluster: &Cluster| ConfigFile::parse("-".as_ref(), &cluster.earlier_file(revision)?);
-    let Some(api) = access.workstation_client()? else {
+    let workstation = access.workstation_client()?;
+    let api = workstation.clone().map_or_else(|| node_list()?.api(), Ok)?;
+    let is_own_node = workstation.is_none();
+    if block_on(config_resource::discard_change(&api, workloads, is_own_node))?? && revision.is_none() {
+        return Ok(());
+    }
+    if is_own_node {
         return change(ROLLBACK, workloads, |cluster| {
             check(earlier(cluster)?, Some(&cluster.current))
         });
-    };
-    let file = earlier(&Cluster::open_with(access)?)?;
-    block_on(async {
-        if let Some(other) = operation::active(&api)
-            .await?
-            .filter(|other| other.spec.reconfigure.is_some())
-        {
-            operation::cancel(&api, &other).await?;
-        }
-        config_resource::apply(&api, file, workloads).await
-    })?
+    }
+    let file = earlier(&Cluster::read(api.clone(), false)?)?;
+    block_on(config_resource::apply(&api, file, workloads))?
 }
 
 /// Brings the cluster to the configuration that `wanted` returns. An unfinished change is resumed if it is the same, and
@@ -275,7 +273,9 @@ fn node_list() -> Result<NodeList> {
     ensure!(nix::unistd::geteuid().is_root(), "this command must be run as root");
     let found = HostState::read(Path::new("/"));
     let Some(machine) = found.machine.clone().filter(|_| found.has_authority) else {
-        bail!(found.not_control_plane_message());
+        let is_workstation = found.machine.is_none() && !found.has_data && !found.has_authority;
+        let advice = if is_workstation { ", or set KUBECONFIG" } else { "" };
+        bail!("{}{advice}", found.not_control_plane_message());
     };
     renewal::load_or_create_node_list(
         machine,
@@ -502,6 +502,7 @@ impl Cluster {
         let ends_backups = new.backup.is_none() && self.stored.current.sealed.backup.is_set();
         let has_new_manifests = new.manifests != self.current.manifests;
         let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
+        block_on(config_resource::wait_for_export(&self.api))?;
         if has_new_address {
             // The agents do the same, but this node's admin kubeconfig should work when the command returns.
             sync_node_list(&mut node_list()?)??;

@@ -21,6 +21,8 @@ use crate::{config, config_rollout, operation};
 
 /// How long the agents may take to respond to a change of the object.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(90);
+/// The same, where the command can go on without them.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Checks the file, and prints what it would change.
@@ -45,13 +47,19 @@ pub(crate) async fn print_changes(api: &ApiClient, file: ConfigFile) -> Result<(
     let mut warnings = Vec::new();
     if sealed.manifests.is_set() {
         match std::mem::take(&mut comparable.manifests).is_empty() {
-            true => warnings.push("the objects of the key `manifests` will be deleted".to_owned()),
+            true => warnings.push("the objects of the key `manifests` are due for deletion".to_owned()),
             false => unknown.push("manifests"),
         }
     }
     let live = config_objects::with_config_maps(api, &old).await?;
     let managed = config_staging::check_addresses(api, &old, &live, &comparable).await?;
     let mut lines = diff::lines(&managed, &comparable);
+    for key in ["backup", "fencing"] {
+        let count = lines.len();
+        // These would show the placeholder's values.
+        lines.retain(|line| !line.starts_with(&format!("- {key}.")));
+        lines.extend((lines.len() < count).then(|| format!("- {key}")));
+    }
     warnings.extend(diff::losses(&managed, &comparable));
     lines.extend(warnings.iter().map(|loss| format!("warning: {loss}")));
     lines.extend(
@@ -73,15 +81,7 @@ pub(crate) async fn apply(api: &ApiClient, file: ConfigFile, workloads: &Workloa
     if let Some((path, _)) = secrets.iter().find(|(_, value)| value.len() > MAX_VALUE_BYTES) {
         bail!("{path} exceeds the 1 MiB of a Secret; split it, or run this command on a control plane node");
     }
-    if let Some(stored) = StoredConfig::read(api).await?.filter(|stored| stored.next.is_some()) {
-        output::line("rolling back an unfinished change");
-        let undoing = config_rollout::start(api, "config apply", &stored, workloads, true).await?;
-        let ended = config_rollout::follow(api, undoing).await?;
-        ensure!(
-            ended.status.phase == Some(Phase::Canceled),
-            output::single_line(&ended.status.message)
-        );
-    }
+    undo_unfinished(api, "config apply", workloads).await?;
     let last = config_resource::spec_of(&new, Some(&previous));
     let spec = ClusterConfigurationSpec {
         secret_values: config_resource::store_values(api, &secrets).await?,
@@ -115,6 +115,80 @@ pub(crate) async fn apply(api: &ApiClient, file: ConfigFile, workloads: &Workloa
         Err(message) => bail!(message),
     }
     Ok(())
+}
+
+/// Takes back a revision that no operation is rolling out.
+async fn undo_unfinished(api: &ApiClient, command: &str, workloads: &WorkloadsFlag) -> Result<()> {
+    let Some(stored) = StoredConfig::read(api).await?.filter(|stored| stored.next.is_some()) else {
+        return Ok(());
+    };
+    output::line("rolling back an unfinished change");
+    let undoing = config_rollout::start(api, command, &stored, workloads, true).await?;
+    let ended = config_rollout::follow(api, undoing).await?;
+    ensure!(
+        ended.status.phase == Some(Phase::Canceled),
+        output::single_line(&ended.status.message)
+    );
+    Ok(())
+}
+
+/// Ends a change that the cluster does not have yet, and returns whether there was one. A control plane node has its own
+/// way for a command's change.
+pub(crate) async fn discard_change(api: &ApiClient, workloads: &WorkloadsFlag, is_own_node: bool) -> Result<bool> {
+    let state = async || {
+        let object = config_resource::get(api).await?;
+        let is_observed =
+            |object: &ClusterConfiguration| object.status.observed_generation == object.metadata.generation;
+        let state = object
+            .as_ref()
+            .and_then(|object| object.status.state())
+            .map(|(state, _)| state);
+        anyhow::Ok((object.as_ref().is_none_or(is_observed), state))
+    };
+    // A generation that only repeats the cluster's configuration is no change, which the agents find out.
+    let start = Instant::now();
+    while matches!(state().await?, (false, Some(State::Applied) | None)) && start.elapsed() < EXPORT_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    // An unreadable configuration is left to the caller, which may have a copy.
+    let Ok(Some(stored)) = StoredConfig::read(api).await else {
+        return Ok(false);
+    };
+    let has_new_spec = !matches!(state().await?, (true, Some(State::Applied) | None));
+    let is_rollout = |other: &operation::Operation| other.spec.r#type == OperationType::Reconfigure;
+    let has_rollout = stored.next.is_some() || operation::active(api).await?.as_ref().is_some_and(is_rollout);
+    if !has_new_spec && (is_own_node || !has_rollout) {
+        return Ok(false);
+    }
+    // First, so that no further operation is created. An agent creates the object again from what the cluster has.
+    if has_new_spec {
+        api.delete_custom::<ClusterConfigurationSpec>("", NAME).await?;
+    }
+    while let Some(other) = operation::active(api).await?.filter(is_rollout) {
+        let ended = config_rollout::follow(api, operation::cancel(api, &other).await?).await?;
+        ensure!(
+            ended.status.phase != Some(Phase::Succeeded),
+            "the change was complete before it could be canceled; run this command again to undo it"
+        );
+    }
+    undo_unfinished(api, "config rollback", workloads).await?;
+    output::line("the unapplied change is discarded");
+    Ok(true)
+}
+
+/// An edit of the object before that would fail as outdated.
+pub(crate) async fn wait_for_export(api: &ApiClient) {
+    let exported = retry(EXPORT_TIMEOUT, async || {
+        let (object, stored) = (config_resource::get(api).await?, StoredConfig::read(api).await?);
+        ensure!(
+            object
+                .zip(stored)
+                .is_none_or(|(object, stored)| object.status.revision == stored.current.id)
+        );
+        Ok(())
+    });
+    // The command has done its work.
+    let _ = exported.await;
 }
 
 /// The agents' verdict: whether the cluster has changed, or why it does not take the spec.
@@ -179,9 +253,9 @@ pub(crate) async fn report_status(nodes: &keelson_host::node::NodeList) -> usize
     let problem = match &read {
         Ok(object) => match object.as_ref().and_then(|object| object.status.state()) {
             Some((State::Waiting, message)) => format!("not applied yet: {message}"),
-            Some((State::Invalid | State::Failed, message)) => format!(
-                "not applied: {message}; correct it, or discard the change with `kubectl delete clusterconfiguration cluster`"
-            ),
+            Some((State::Invalid | State::Failed, message)) => {
+                format!("not applied: {message}; change the spec, or discard it with `keelson config rollback`")
+            }
             _ => return 0,
         },
         Err(error) => format!("unknown: {error:#}"),

@@ -22,6 +22,7 @@ pub type ClusterConfiguration = TypedObject<Spec>;
 
 /// What a Secret can hold.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
+const FIELD_MANAGER: &str = "fieldManager=keelson";
 
 pub async fn get(api: &ApiClient) -> Result<Option<ClusterConfiguration>> {
     api.get_custom("", NAME).await
@@ -48,13 +49,20 @@ pub async fn write(
     spec: &Spec,
     annotations: BTreeMap<String, String>,
 ) -> Result<ClusterConfiguration> {
+    let collection = format!("/apis/{}/{}", Spec::api_version(), Spec::RESOURCE);
     let Some(read) = read else {
         let metadata = ObjectMeta {
             name: Some(NAME.into()),
             annotations: Some(annotations),
             ..ObjectMeta::default()
         };
-        return api.create_custom(&metadata, spec).await;
+        let created = api
+            .create(
+                &format!("{collection}?{FIELD_MANAGER}"),
+                &client::new_object(&metadata, spec),
+            )
+            .await?;
+        return Ok(CustomObject::read(created.to_string().as_bytes())?);
     };
     let mut all_annotations = read.metadata.annotations.clone().unwrap_or_default();
     all_annotations.extend(annotations);
@@ -63,7 +71,7 @@ pub async fn write(
         {"op": "add", "path": "/metadata/annotations", "value": all_annotations},
         {"op": "add", "path": "/spec", "value": spec},
     ]);
-    let path = format!("/apis/{}/{}/{NAME}", Spec::api_version(), Spec::RESOURCE);
+    let path = format!("{collection}/{NAME}?{FIELD_MANAGER}");
     let headers = [("content-type", "application/json-patch+json")];
     let written = api.send(Method::PATCH, &path, &headers, Some(&patch)).await?;
     Ok(CustomObject::read(&written)?)

@@ -16,7 +16,7 @@ use keelson_core::release::source::{self, KEY_FILE, Verification};
 use keelson_host::cluster::workloads::WorkloadsFlag;
 use keelson_host::node::files::write_file;
 use keelson_host::node::upgrade_job::{self, PROXY_VARIABLES, STAGE_DIR, STAGED_FILE, StagedFiles, StagedRelease};
-use keelson_host::system::output;
+use keelson_host::system::{host, output};
 use keelson_host::{node, pki};
 use semver::Version;
 
@@ -100,6 +100,10 @@ fn check_download(release: &Release, verification: &Verification) -> Result<Vers
 fn download(release: &Release) -> Result<StagedFiles> {
     let verification = Verification::configured();
     let version = check_download(release, &verification)?;
+    ensure!(
+        host::find_program("curl").is_some(),
+        "it needs curl to download the release; install it"
+    );
     let platform = own_platform()?;
     contents::remove_leftovers(Path::new(WORK_DIR));
     let work = contents::unpack_directory(Path::new(WORK_DIR))?;
