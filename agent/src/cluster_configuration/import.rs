@@ -1,6 +1,7 @@
 //! Turns the ClusterConfiguration's spec into a configuration that the cluster can take.
 
 use anyhow::{Context, Result, ensure};
+use api::At;
 use keelson_api::cluster_configuration::{ClusterConfigurationSpec, SecretValue};
 use keelson_host::backups::check_destination;
 use keelson_host::cluster::api::ApiClient;
@@ -38,7 +39,7 @@ pub(super) async fn change(
     for entry in &spec.secret_values {
         let path = &entry.path;
         // A Git tool restores an inline value beside the entry that an export has put in its place.
-        if entry.secret_key_ref.is_none() && inline.pointer(path).is_some() {
+        if entry.secret_key_ref.is_none() && inline.at(path).is_some() {
             continue;
         }
         let value = secret_value(api, entry, &present).await?;

@@ -167,6 +167,10 @@ fn rollback(revision: Option<usize>, workloads: &WorkloadsFlag, access: &Kubecon
     let workstation = access.workstation_client()?;
     let api = workstation.clone().map_or_else(|| node_list()?.api(), Ok)?;
     let is_own_node = workstation.is_none();
+    if revision.is_some() {
+        // A wrong number must discard nothing.
+        earlier(&Cluster::read(api.clone(), is_own_node)?)?;
+    }
     if block_on(config_resource::discard_change(&api, workloads, is_own_node))?? && revision.is_none() {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use keelson_api::cluster_configuration::{ClusterConfigurationSpec, NAME, REQUEST
 use keelson_api::node_operation::{OperationType, Phase};
 use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::cluster::config_resource::{self, ClusterConfiguration, MAX_VALUE_BYTES};
-use keelson_host::cluster::config_store::StoredConfig;
+use keelson_host::cluster::config_store::{NotApproved, StoredConfig};
 use keelson_host::cluster::rollout::retry;
 use keelson_host::cluster::workloads::WorkloadsFlag;
 use keelson_host::cluster::{config_objects, config_staging, lease};
@@ -135,56 +135,63 @@ async fn undo_unfinished(api: &ApiClient, command: &str, workloads: &WorkloadsFl
 /// Ends a change that the cluster does not have yet, and returns whether there was one. A control plane node has its own
 /// way for a command's change.
 pub(crate) async fn discard_change(api: &ApiClient, workloads: &WorkloadsFlag, is_own_node: bool) -> Result<bool> {
-    let state = async || {
-        let object = config_resource::get(api).await?;
-        let is_observed =
-            |object: &ClusterConfiguration| object.status.observed_generation == object.metadata.generation;
-        let state = object
-            .as_ref()
-            .and_then(|object| object.status.state())
-            .map(|(state, _)| state);
-        anyhow::Ok((object.as_ref().is_none_or(is_observed), state))
+    let state = |object: &ClusterConfiguration| {
+        let is_observed = object.status.observed_generation == object.metadata.generation;
+        (is_observed, object.status.state().map(|(state, _)| state))
     };
     // A generation that only repeats the cluster's configuration is no change, which the agents find out.
     let start = Instant::now();
-    while matches!(state().await?, (false, Some(State::Applied) | None)) && start.elapsed() < EXPORT_TIMEOUT {
+    let mut object = config_resource::get(api).await?;
+    while matches!(object.as_ref().map(state), Some((false, Some(State::Applied) | None)))
+        && start.elapsed() < EXPORT_TIMEOUT
+    {
         tokio::time::sleep(POLL_INTERVAL).await;
+        object = config_resource::get(api).await?;
     }
-    // An unreadable configuration is left to the caller, which may have a copy.
-    let Ok(Some(stored)) = StoredConfig::read(api).await else {
-        return Ok(false);
+    let stored = match StoredConfig::read(api).await {
+        // The caller may have a copy.
+        Err(error) if error.is::<NotApproved>() => None,
+        stored => stored?,
     };
-    let has_new_spec = !matches!(state().await?, (true, Some(State::Applied) | None));
+    let Some(stored) = stored else { return Ok(false) };
+    let unapplied = object.filter(|object| !matches!(state(object), (true, Some(State::Applied) | None)));
     let is_rollout = |other: &operation::Operation| other.spec.r#type == OperationType::Reconfigure;
-    let has_rollout = stored.next.is_some() || operation::active(api).await?.as_ref().is_some_and(is_rollout);
-    if !has_new_spec && (is_own_node || !has_rollout) {
-        return Ok(false);
-    }
-    // First, so that no further operation is created. An agent creates the object again from what the cluster has.
-    if has_new_spec {
-        api.delete_custom::<ClusterConfigurationSpec>("", NAME).await?;
+    let mut revision = stored.current.id;
+    match unapplied {
+        Some(object) => {
+            if state(&object) == (true, Some(State::Progressing)) {
+                revision = object.status.revision;
+            }
+            // First, so that no further operation is created.
+            api.delete_custom::<ClusterConfigurationSpec>("", NAME).await?;
+        }
+        None if is_own_node => return Ok(false),
+        None if stored.next.is_none() && operation::active(api).await?.filter(is_rollout).is_none() => {
+            return Ok(false);
+        }
+        None => {}
     }
     while let Some(other) = operation::active(api).await?.filter(is_rollout) {
-        let ended = config_rollout::follow(api, operation::cancel(api, &other).await?).await?;
-        ensure!(
-            ended.status.phase != Some(Phase::Succeeded),
-            "the change was complete before it could be canceled; run this command again to undo it"
-        );
+        config_rollout::follow(api, operation::cancel(api, &other).await?).await?;
     }
     undo_unfinished(api, "config rollback", workloads).await?;
+    wait_for_export(api).await;
+    ensure!(
+        StoredConfig::read(api)
+            .await?
+            .is_some_and(|stored| stored.current.id == revision),
+        "the change was complete before it could be canceled; see `keelson config history`"
+    );
     output::line("the unapplied change is discarded");
     Ok(true)
 }
 
-/// An edit of the object before that would fail as outdated.
+/// Until the object shows the cluster's revision, an edit of it would fail as outdated.
 pub(crate) async fn wait_for_export(api: &ApiClient) {
     let exported = retry(EXPORT_TIMEOUT, async || {
-        let (object, stored) = (config_resource::get(api).await?, StoredConfig::read(api).await?);
-        ensure!(
-            object
-                .zip(stored)
-                .is_none_or(|(object, stored)| object.status.revision == stored.current.id)
-        );
+        let object = config_resource::get(api).await?.context("it is missing")?;
+        let stored = StoredConfig::read(api).await?.unwrap_or_default();
+        ensure!(object.status.revision == stored.current.id, "it is outdated");
         Ok(())
     });
     // The command has done its work.

@@ -22,7 +22,10 @@ pub async fn server_problems(api: &ApiClient) -> Result<ServerProblems> {
         if is_about_to_reboot(&agent, nodes::boot_id(&node)) {
             *problem = Some("its host is about to reboot".into());
         } else if agent.status.upgrading && !legacy::lacks_node_agent(&node) {
-            *problem = Some("its host is being upgraded".into());
+            *problem = Some(
+                "its host is being upgraded; if its agent has stopped instead, run `keelson upgrade` on that host"
+                    .into(),
+            );
         }
     }
     Ok(problems)

@@ -1,6 +1,7 @@
 //! Finds and merges kubeconfigs as kubectl does.
 
 use std::io::ErrorKind;
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use super::api::ApiClient;
 use super::reloading::ConfigSource;
 use crate::config::schema::strings;
 use crate::pki::kubeconfig::SERVERS_EXTENSION;
+use crate::system::{block_on, output};
 
 /// The administrator's kubeconfig on a control plane node.
 pub const ADMIN_KUBECONFIG: &str = "/var/lib/keelson/cluster/pki/admin.kubeconfig";
@@ -44,7 +46,23 @@ impl KubeconfigFlags {
             .any(|path| Path::new(path).exists());
         let has_default = default_paths().iter().any(|path| path != Path::new(ADMIN_KUBECONFIG));
         let is_wanted = self.kubeconfig.is_some() || self.context.is_some() || (has_default && !is_node);
-        is_wanted.then(|| self.client()).transpose()
+        if !is_wanted {
+            return Ok(None);
+        }
+        // The current context may be any cluster.
+        let api = self.client()?;
+        let server = api.servers().first().cloned().unwrap_or_default();
+        let version = block_on(api.get("/version"))??;
+        ensure!(
+            version["gitVersion"]
+                .as_str()
+                .is_some_and(|version| version.contains("+keelson")),
+            "{server} is not a Keelson cluster; choose another with --context or --kubeconfig"
+        );
+        if std::io::stderr().is_terminal() {
+            output::error(format_args!("using the cluster at {server}"));
+        }
+        Ok(Some(api))
     }
 }
 

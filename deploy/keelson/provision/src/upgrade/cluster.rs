@@ -43,13 +43,20 @@ pub fn follow_unfinished(skipped: &[String]) -> Result<()> {
             return Ok(());
         };
         let name = active.name().to_owned();
-        let start = Instant::now();
+        let begin = Instant::now();
+        let mut start = begin;
         let is_untended = async || {
             let is_active = operation::active(&api).await?.is_some_and(|other| other.name() == name);
             anyhow::Ok(is_active && !lease::is_in_use(&api).await?)
         };
-        // An error, as while the API server restarts, proves nothing.
-        while is_untended().await.unwrap_or(false) {
+        loop {
+            match is_untended().await {
+                Ok(false) => break,
+                Ok(true) => {}
+                // As while the API server restarts, which proves nothing.
+                Err(_) if begin.elapsed() < TAKEOVER_TIMEOUT => start = Instant::now(),
+                Err(error) => return Err(error),
+            }
             if start.elapsed() < TAKEOVER_TIMEOUT {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;

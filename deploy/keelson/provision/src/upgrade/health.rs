@@ -23,8 +23,6 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long it must then stay healthy, because some failures appear only under load.
 const STABILITY_PERIOD: Duration = Duration::from_secs(5);
 const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
-/// For the new binary, for a new unit, and one to spare.
-const AGENT_RESTARTS: u32 = 3;
 const API_PORT: u16 = 6443;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -69,25 +67,22 @@ pub fn running_agent(program: &Path) -> Option<UnitStatus> {
 pub fn wait_for_agent(before: &UnitStatus, program: &Path) -> Result<()> {
     let begin = Instant::now();
     let mut since = (before.pid, begin);
-    loop {
-        let unit = UnitStatus::of_unit(agent::UNIT)?;
+    while begin.elapsed() < HEALTH_TIMEOUT {
+        thread::sleep(POLL_INTERVAL);
+        // systemctl can fail while systemd reloads.
+        let Ok(unit) = UnitStatus::of_unit(agent::UNIT) else {
+            continue;
+        };
         if unit.pid != since.0 {
             since = (unit.pid, Instant::now());
         }
-        let is_settled = since.1.elapsed() >= STABILITY_PERIOD;
-        if is_settled && unit.runs_binary(program) {
-            return Ok(());
-        }
-        let has_ended = unit.pid.is_none() && since.1.elapsed() > AGENT_RESTART_TIMEOUT;
-        if has_ended || unit.restarts > before.restarts + AGENT_RESTARTS {
-            bail!("keelson-agent does not stay up (see `journalctl -u keelson-config`)");
-        }
         // The old process may be waiting for the Lease that this upgrade holds, which says nothing about the new one.
-        if begin.elapsed() > AGENT_RESTART_TIMEOUT && unit.pid == before.pid {
+        let is_still_old = unit.pid == before.pid && begin.elapsed() > AGENT_RESTART_TIMEOUT;
+        if is_still_old || (since.1.elapsed() >= STABILITY_PERIOD && unit.runs_binary(program)) {
             return Ok(());
         }
-        thread::sleep(POLL_INTERVAL);
     }
+    bail!("keelson-agent does not stay up (see `journalctl -u keelson-config`)")
 }
 
 /// After a rollback. systemd does not restart an agent that has exited as if it lacked the command.
