@@ -1,12 +1,15 @@
 //! What the agent's controllers share.
 
 use std::future::Future;
+use std::time::Duration;
 
 use anyhow::Result;
 use api::ObjectKey;
 use client::{Client, EventRecorder};
 use controller::{Action, Queue, WorkqueueMetrics};
 use daemon::Shutdown;
+use daemon::backoff::Backoff;
+use daemon::failure_log::FailureLog;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::node::bundle::NodeDescription;
 
@@ -72,6 +75,32 @@ impl Context {
 pub(crate) async fn blocking<T: Send + 'static>(name: &'static str, work: impl FnOnce() -> T + Send + 'static) -> T {
     let _watch = daemon::watchdog::watch(name);
     join(tokio::task::spawn_blocking(work)).await
+}
+
+/// Calls `poll`, which blocks, every `interval`, and less often while it fails.
+pub(crate) async fn poll_forever(
+    interval: Duration,
+    max_backoff: Duration,
+    failures: FailureLog,
+    mut poll: impl FnMut() -> Result<()> + Send + 'static,
+) {
+    let mut backoff = Backoff::new(interval, max_backoff);
+    loop {
+        let outcome;
+        (outcome, poll) = join(tokio::task::spawn_blocking(move || (poll(), poll))).await;
+        let pause = match outcome {
+            Ok(()) => {
+                failures.succeeded();
+                backoff.reset();
+                interval
+            }
+            Err(error) => {
+                failures.failed(&format_args!("{error:#}"));
+                backoff.next_delay()
+            }
+        };
+        tokio::time::sleep(pause).await;
+    }
 }
 
 /// Waits for a task. A panic is passed on.

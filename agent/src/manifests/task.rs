@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
 use keelson_host::cluster::config_sealed::SealedValue;
 use keelson_host::config::manifest_folder::FileStamp;
@@ -14,7 +13,7 @@ use super::state::STATE_FILE;
 use super::watcher::{POLL_INTERVAL, Watcher};
 use super::{service, sync};
 use crate::applied_keys::AppliedKeys;
-use crate::context::{Context, join};
+use crate::context::{Context, poll_forever};
 
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -28,9 +27,12 @@ pub(crate) fn start(context: &Context) {
     // would cure neither. An alert reports a pass that does not end.
     daemon::tasks::spawn_restartable("manifests", context.node.name.clone(), move || {
         let shutdown = shutdown.clone();
-        let task = ManifestTask::new(metrics.clone());
+        let mut task = ManifestTask::new(metrics.clone());
         async move {
-            shutdown.run_until(task.run()).await;
+            let remedy = "check `systemctl status keelson-manifests`";
+            let failures = FailureLog::new("control the manifests service", remedy);
+            let polling = poll_forever(POLL_INTERVAL, MAX_BACKOFF, failures, move || task.poll());
+            shutdown.run_until(polling).await;
         }
     });
 }
@@ -41,7 +43,6 @@ struct ManifestTask {
     delegation: FileStamp,
     watcher: Watcher,
     metrics: ManifestMetrics,
-    failures: FailureLog,
 }
 
 impl ManifestTask {
@@ -52,31 +53,6 @@ impl ManifestTask {
             delegation: None,
             watcher: Watcher::new(),
             metrics,
-            failures: FailureLog::new(
-                "control the manifests service",
-                "check `systemctl status keelson-manifests`",
-            ),
-        }
-    }
-
-    async fn run(mut self) {
-        let mut backoff = Backoff::new(POLL_INTERVAL, MAX_BACKOFF);
-        loop {
-            let polled = tokio::task::spawn_blocking(move || (self.poll(), self));
-            let outcome;
-            (outcome, self) = join(polled).await;
-            let pause = match outcome {
-                Ok(()) => {
-                    self.failures.succeeded();
-                    backoff.reset();
-                    POLL_INTERVAL
-                }
-                Err(error) => {
-                    self.failures.failed(&format_args!("{error:#}"));
-                    backoff.next_delay()
-                }
-            };
-            tokio::time::sleep(pause).await;
         }
     }
 

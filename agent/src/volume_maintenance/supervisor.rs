@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
 use jiff::{SignedDuration, Timestamp};
 use keelson_host::backups::maintenance::{self, UNIT};
@@ -11,7 +10,7 @@ use keelson_host::cluster::backup_record::{self, BackupRecord};
 use keelson_host::system::{block_on, host};
 
 use super::{is_current, record_failure};
-use crate::context::{Context, join};
+use crate::context::{Context, poll_forever};
 use crate::legacy::as_agent_or_administrator;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -58,13 +57,15 @@ pub(crate) fn start(context: &Context) {
     let shutdown = context.shutdown.clone();
     daemon::tasks::spawn_restartable("volume maintenance", node.clone(), move || {
         let shutdown = shutdown.clone();
-        let supervisor = Supervisor {
+        let mut supervisor = Supervisor {
             node: node.clone(),
             request: None,
             starts: 0,
         };
         async move {
-            shutdown.run_until(supervisor.run()).await;
+            let failures = FailureLog::new("start the maintenance of volume backups", "check `keelson status`");
+            let polling = poll_forever(POLL_INTERVAL, MAX_BACKOFF, failures, move || supervisor.poll());
+            shutdown.run_until(polling).await;
         }
     });
 }
@@ -111,28 +112,6 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    async fn run(mut self) {
-        let failures = FailureLog::new("start the maintenance of volume backups", "check `keelson status`");
-        let mut backoff = Backoff::new(POLL_INTERVAL, MAX_BACKOFF);
-        loop {
-            let polled = tokio::task::spawn_blocking(move || (self.poll(), self));
-            let outcome;
-            (outcome, self) = join(polled).await;
-            let pause = match outcome {
-                Ok(()) => {
-                    failures.succeeded();
-                    backoff.reset();
-                    POLL_INTERVAL
-                }
-                Err(error) => {
-                    failures.failed(&format_args!("{error:#}"));
-                    backoff.next_delay()
-                }
-            };
-            tokio::time::sleep(pause).await;
-        }
-    }
-
     fn poll(&mut self) -> Result<()> {
         if maintenance::pending()?.is_none() {
             return Ok(());
