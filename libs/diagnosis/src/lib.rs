@@ -38,7 +38,6 @@ pub use command::command;
 use findings::Findings;
 pub use json::Json;
 pub use report::{Component, Fix, FixAction, Health, LogRef, ObjectRef, Problem, Report, Severity, Tally, Unchecked};
-pub use selector::volume_fits_node;
 use snapshot::Snapshot;
 use source::Reader;
 pub use source::{Get, Permit, ReadError, Source};

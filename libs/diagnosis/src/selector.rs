@@ -11,7 +11,7 @@ pub(crate) fn satisfies(expression: &Value, value: Option<&str>) -> bool {
 }
 
 /// Whether a PersistentVolume's node affinity allows a Node.
-pub fn volume_fits_node(volume: &Value, node: &Value) -> bool {
+pub(crate) fn volume_fits_node(volume: &Value, node: &Value) -> bool {
     let has_label = |expression: &Value| {
         satisfies(
             expression,

@@ -6,7 +6,8 @@ use super::{PROGRESS_SECONDS, REACTION_SECONDS, local_volumes};
 use crate::findings::Findings;
 use crate::json::{Json, listed};
 use crate::snapshot::Snapshot;
-use crate::{FixAction, ObjectRef, Problem, volume_fits_node};
+use crate::selector::volume_fits_node;
+use crate::{FixAction, ObjectRef, Problem};
 
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
     for claim in snapshot.all("PersistentVolumeClaim") {
