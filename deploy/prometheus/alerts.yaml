@@ -279,6 +279,15 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot apply the cluster configuration.'
 
+      # Whoever changes it through Git sees no command fail.
+      - alert: KeelsonConfigurationNotApplied
+        expr: max(keelson_cluster_configuration_unapplied) == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The spec of the ClusterConfiguration is not applied.'
+
       - alert: KeelsonRenewalLate
         expr: keelson_agent_renewal_late == 1
         for: 30m

@@ -1,7 +1,7 @@
 //! Carries out the decisions of [`plan`], and writes the status.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -9,6 +9,7 @@ use api::ObjectKey;
 use api::meta::ObjectMeta;
 use client::{Event, EventType, ListParams};
 use controller::Action;
+use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::cluster_configuration::{
@@ -21,6 +22,7 @@ use keelson_host::cluster::config_store::{Revision, StoredConfig, random_hex};
 use keelson_host::cluster::{config_objects, config_sealed};
 use keelson_host::config::ClusterConfig;
 use keelson_host::system::output::single_line;
+use prometheus::IntGauge;
 use tokio::runtime::Handle;
 
 use super::import::{self, InvalidSpec};
@@ -30,7 +32,7 @@ use crate::context::{Context, blocking};
 const NAME: &str = "cluster-configuration";
 /// No event announces a changed ConfigMap, or a revision that an older command has made.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// While something is awaited, and after an error.
+/// The first delay while something is awaited, and after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// It stays below the watchdog's limit.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -43,8 +45,12 @@ pub(crate) fn start(context: &Context) {
     let all = ListParams::default();
     let waker = queue.clone();
     let objects = context.client.custom::<ClusterConfigurationSpec>().informer(&all);
-    // Not for a new status, so that agents that disagree do not keep each other busy.
+    let unapplied = register_gauge(context).expect("the metric is valid and registered once");
     let objects = objects.best_effort().on_event(move |event| {
+        let state = event.object().status.state();
+        let is_stuck = matches!(state, Some((State::Waiting | State::Invalid | State::Failed, _)));
+        unapplied.set(is_stuck.into());
+        // Not for a new status, so that agents that disagree do not keep each other busy.
         let identity = |object: &ClusterConfiguration| (object.metadata.uid.clone(), object.metadata.generation);
         if !matches!(event, Event::Updated { old, .. } if identity(old) == identity(event.object())) {
             waker.add(ObjectKey::default());
@@ -66,30 +72,49 @@ pub(crate) fn start(context: &Context) {
         operations.synced().await;
     };
     let remedy = "see `kubectl describe clusterconfiguration`";
-    let shared = Arc::new((
-        context.clone(),
-        FailureLog::new("reconcile the ClusterConfiguration", remedy),
-    ));
+    let controller = Arc::new(Controller {
+        context: context.clone(),
+        failures: FailureLog::new("reconcile the ClusterConfiguration", remedy),
+        backoff: Mutex::new(Backoff::new(RETRY_INTERVAL, RESYNC_INTERVAL)),
+    });
     context.run(NAME, queue, synced, move |_| {
-        let (shared, runtime) = (shared.clone(), Handle::current());
+        let (controller, runtime) = (controller.clone(), Handle::current());
         // The code that the command shares is not `Send`.
-        async move { Ok(blocking(NAME, move || runtime.block_on(attempt(&shared.0, &shared.1))).await) }
+        async move { Ok(blocking(NAME, move || runtime.block_on(controller.attempt())).await) }
     });
 }
 
-async fn attempt(context: &Context, failures: &FailureLog) -> Action {
-    let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, reconcile(context)).await;
-    match outcome.context("the API server does not respond").flatten() {
-        Ok(delay) => {
-            failures.succeeded();
-            Action::RequeueAfter(delay)
-        }
-        Err(error) => {
-            // Another agent was faster.
-            if !is_already_exists(&error) && !error.downcast_ref().is_some_and(client::Error::is_conflict) {
-                failures.failed(&format_args!("{error:#}"));
+fn register_gauge(context: &Context) -> prometheus::Result<IntGauge> {
+    let gauge = IntGauge::new(
+        "keelson_cluster_configuration_unapplied",
+        "1 if the ClusterConfiguration's spec is invalid, has failed, or waits for something.",
+    )?;
+    context.registry.register(Box::new(gauge.clone())).map(|()| gauge)
+}
+
+struct Controller {
+    context: Context,
+    failures: FailureLog,
+    backoff: Mutex<Backoff>,
+}
+
+impl Controller {
+    async fn attempt(&self) -> Action {
+        let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, reconcile(&self.context)).await;
+        let mut backoff = self.backoff.lock().expect("nothing panics with the lock");
+        match outcome.context("the API server does not respond").flatten() {
+            Ok(delay) => {
+                self.failures.succeeded();
+                backoff.reset();
+                Action::RequeueAfter(delay)
             }
-            Action::RequeueAfter(RETRY_INTERVAL)
+            Err(error) => {
+                // Another agent was faster.
+                if !is_already_exists(&error) && !error.downcast_ref().is_some_and(client::Error::is_conflict) {
+                    self.failures.failed(&format_args!("{error:#}"));
+                }
+                Action::RequeueAfter(backoff.next_delay())
+            }
         }
     }
 }
@@ -201,16 +226,13 @@ fn next_look(object: &ClusterConfiguration) -> Duration {
     (waited.unwrap_or_default().unsigned_abs() / 4).clamp(RETRY_INTERVAL, RESYNC_INTERVAL)
 }
 
-/// Deletes the Secrets of an interrupted `keelson config apply`. Returns whether the spec has the digests of their values.
+/// Deletes the Secrets of an interrupted `keelson config apply`. Returns whether the spec has the digests of values
+/// whose Secret is gone.
 async fn delete_abandoned_values(api: &ApiClient, spec: &ClusterConfigurationSpec) -> Result<bool> {
     let limit = Timestamp::now() - TRANSFER_LIFETIME;
     let is_abandoned = |secret: &ObjectMeta| secret.creation_timestamp.as_ref().is_some_and(|time| time.0 < limit);
-    let deleted = config_resource::delete_values(api, is_abandoned).await?;
-    let mut references = spec
-        .secret_values
-        .iter()
-        .filter_map(|value| value.secret_key_ref.as_ref());
-    Ok(references.any(|reference| deleted.contains(&reference.name)))
+    let kept = config_resource::delete_values(api, is_abandoned).await?;
+    Ok(config_resource::transfer_secrets(spec).any(|name| !kept.contains(name)))
 }
 
 /// `keelson virtual-address` and operators write these ConfigMaps. The next import would undo that.

@@ -23,6 +23,7 @@ pub(super) struct Change {
     config: ClusterConfig,
     /// What it deletes or ends.
     losses: Vec<String>,
+    changes_backup: bool,
 }
 
 /// `None` if the cluster has this configuration.
@@ -79,7 +80,11 @@ pub(super) async fn change(
     config_staging::check_nodes(api, &revision.config, &new).await?;
     let mut losses = diff::losses(&managed, &new);
     losses.extend(manifests::losses(&old.manifests, &new.manifests));
-    Ok(Some(Change { config: new, losses }))
+    Ok(Some(Change {
+        changes_backup: new.backup != old.backup,
+        config: new,
+        losses,
+    }))
 }
 
 async fn secret_value(api: &ApiClient, entry: &SecretValue, present: &SecretValues) -> Result<String> {
@@ -128,13 +133,12 @@ pub(crate) async fn stage(
     else {
         return Ok(None);
     };
-    let Some(Change { config, losses }) = change(api, stored, &object.spec).await? else {
+    let Some(change) = change(api, stored, &object.spec).await? else {
         return Ok(None);
     };
-    let old_backup = stored.current.sealed.backup.load(api).await?;
-    if config.backup != old_backup {
-        volume_backups::create_directory(&config)?;
+    if change.changes_backup {
+        volume_backups::create_directory(&change.config)?;
     }
-    config_staging::stage(api, stored, &config, revision.to_owned()).await?;
-    Ok(Some(losses))
+    config_staging::stage(api, stored, &change.config, revision.to_owned()).await?;
+    Ok(Some(change.losses))
 }

@@ -86,12 +86,15 @@ tests:
       - {series: 'up{job="keelson-agent", instance="stopped"}', values: 0+0x70}
       - {series: 'keelson_agent_configuration_failed{instance="failing"}', values: 1+0x70}
       - {series: 'keelson_agent_renewal_late{instance="late"}', values: 1+0x70}
+      - {series: 'keelson_cluster_configuration_unapplied{instance="one"}', values: 1+0x70}
+      - {series: 'keelson_cluster_configuration_unapplied{instance="two"}', values: 1+0x70}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 65m
         exp_samples:
           - {labels: '{alertname="KeelsonAgentDown", instance="stopped"}', value: 1}
           - {labels: '{alertname="KeelsonConfigurationFails", instance="failing"}', value: 1}
+          - {labels: '{alertname="KeelsonConfigurationNotApplied"}', value: 1}
           - {labels: '{alertname="KeelsonRenewalLate", instance="late"}', value: 1}
   - interval: 1m
     input_series:

@@ -28,7 +28,7 @@ fn wait_for(machine: &Machine, script: &str, expected: &str) {
 }
 
 /// Reads an endpoint of the agent at `address`, from a control-plane node.
-fn wait_for_page(from: &Machine, address: &str, path: &str, expected: &str) {
+pub fn wait_for_page(from: &Machine, address: &str, path: &str, expected: &str) {
     let script = format!("{AS_ADMIN} --server=https://{address}:10261 get --raw {path}");
     wait_for(from, &script, expected);
 }

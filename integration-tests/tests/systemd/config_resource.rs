@@ -1,5 +1,8 @@
 //! Changes of the configuration through the ClusterConfiguration, with kubectl and from a workstation.
 
+use serde_json::{Value, json};
+
+use crate::agent::wait_for_page;
 use crate::cluster_apply::{boot, two_hosts_file};
 use crate::cluster_config::{APPLY, assert_fails, examples, run, wait_for};
 use crate::machine::Machine;
@@ -54,8 +57,10 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
         "keelson status",
         "ClusterConfiguration: not applied: network.domain",
     );
+    wait_for_page(one, "10.0.0.1", "/metrics", "keelson_cluster_configuration_unapplied 1");
     assert!(run(one, "keelson config rollback").contains("discarded"));
     wait_for_state(one, "Applied");
+    wait_for_page(one, "10.0.0.1", "/metrics", "keelson_cluster_configuration_unapplied 0");
     assert!(run(one, &commands[0]).contains("maxPods: 150"));
 
     eprintln!("--- a harmful change is rolled back, and a command's later change replaces it");
@@ -128,13 +133,23 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     assert!(!run(one, &commands[0]).contains("sha256: "));
     assert!(!run(one, "kubectl get secrets -n kube-system").contains("keelson-config-values"));
     assert!(run(&workstation, &remote("apply -f cluster.yaml")).contains("has this configuration already"));
+    // As a command leaves it whose Secret was deleted before the digests were.
+    let pinned = run(one, "printf third-secret | sha256sum");
+    let reference = json!({"name": "keelson-config-values-0-0", "key": "0", "sha256": pinned[..64]});
+    let values = run(one, &format!("{OBJECT} -o jsonpath='{{.spec.secretValues}}'"));
+    let mut values: Vec<Value> = serde_json::from_str(&values).unwrap();
+    let is_password = |value: &&mut Value| value["path"].as_str().unwrap().ends_with("/password");
+    values.iter_mut().find(is_password).unwrap()["secretKeyRef"] = reference;
+    patch(one, &json!({"secretValues": values}).to_string());
+    wait_for(one, &format!("{} | grep -c 'sha256: ' || true", commands[0]), "0");
+    wait_for_state(one, "Applied");
     patch(one, r#"{"kubelet": {"maxPods": 152}}"#);
     assert!(run(&workstation, &remote("rollback")).contains("discarded"));
     wait_for_state(one, "Applied");
     let kept = run(one, "keelson config get");
     assert!(kept.contains("maxPods: 150") && kept.contains("third-secret"), "{kept}");
-    patch(one, r#"{"backup": {"keep": 3}}"#);
-    wait_for(one, "ls /var/backups/keelson", "keelson");
+    patch(one, r#"{"backup": {"keep": 3, "folder": "/root/backups"}}"#);
+    wait_for(one, "ls /root/backups", "keelson");
     assert!(run(&workstation, &remote("diff -f cluster.yaml")).contains("- backup\n"));
     assert_fails(&workstation, &remote("get"), "only control plane nodes can decrypt");
     run(

@@ -99,12 +99,9 @@ pub(crate) async fn apply(api: &ApiClient, file: ConfigFile, workloads: &Workloa
             }
             _ => {}
         }
-        let references = || {
-            spec.secret_values
-                .iter()
-                .filter_map(|value| value.secret_key_ref.as_ref())
+        let is_own = |secret: &ObjectMeta| {
+            config_resource::transfer_secrets(&spec).any(|name| secret.name.as_ref() == Some(name))
         };
-        let is_own = |secret: &ObjectMeta| references().any(|reference| secret.name.as_ref() == Some(&reference.name));
         config_resource::delete_values(api, is_own).await
     })
     .await?;

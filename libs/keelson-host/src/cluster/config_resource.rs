@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use api::CustomKind;
 use api::meta::ObjectMeta;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use client::{CustomObject, TypedObject};
@@ -15,6 +14,7 @@ use serde_json::json;
 
 use super::api::{ApiClient, percent_encode};
 use super::config_store::{SECRET, SECRETS, digest, random_hex};
+use super::custom;
 use crate::config::ClusterConfig;
 use crate::config::resource::{self, SecretValues};
 
@@ -49,7 +49,7 @@ pub async fn write(
     spec: &Spec,
     annotations: BTreeMap<String, String>,
 ) -> Result<ClusterConfiguration> {
-    let collection = format!("/apis/{}/{}", Spec::api_version(), Spec::RESOURCE);
+    let collection = custom::collection::<Spec>("");
     let Some(read) = read else {
         let metadata = ObjectMeta {
             name: Some(NAME.into()),
@@ -62,7 +62,7 @@ pub async fn write(
                 &client::new_object(&metadata, spec),
             )
             .await?;
-        return Ok(CustomObject::read(created.to_string().as_bytes())?);
+        return custom::parse(&created);
     };
     let mut all_annotations = read.metadata.annotations.clone().unwrap_or_default();
     all_annotations.extend(annotations);
@@ -89,7 +89,7 @@ pub async fn read_value(api: &ApiClient, reference: &SecretKeyRef) -> Result<Opt
 
 /// Stores values of at most [`MAX_VALUE_BYTES`] in as few Secrets as hold them.
 pub async fn store_values(api: &ApiClient, values: &SecretValues) -> Result<Vec<SecretValue>> {
-    let prefix = format!("{SECRET}-values-{}", random_hex::<4>()?);
+    let prefix = transfer_prefix() + &random_hex::<4>()?;
     let mut secrets: Vec<BTreeMap<String, String>> = Vec::new();
     let mut used = 0;
     let mut stored = Vec::new();
@@ -118,15 +118,29 @@ pub async fn store_values(api: &ApiClient, values: &SecretValues) -> Result<Vec<
     Ok(stored)
 }
 
-/// Deletes the Secrets of [`store_values`] that `is_due` selects, and returns their names.
+/// The Secrets of [`store_values`] that the spec refers to.
+pub fn transfer_secrets(spec: &Spec) -> impl Iterator<Item = &String> {
+    let prefix = transfer_prefix();
+    let references = spec.secret_values.iter().flat_map(|value| &value.secret_key_ref);
+    let names = references.map(|reference| &reference.name);
+    names.filter(move |name| name.starts_with(&prefix))
+}
+
+fn transfer_prefix() -> String {
+    format!("{SECRET}-values-")
+}
+
+/// Deletes the Secrets of [`store_values`] that `is_due` selects, and returns the names of the others.
 pub async fn delete_values(api: &ApiClient, is_due: impl Fn(&ObjectMeta) -> bool) -> Result<Vec<String>> {
-    let mut deleted = Vec::new();
+    let mut kept = Vec::new();
     for mut secret in api.list(SECRETS, TRANSFER_LABEL).await? {
         let metadata: ObjectMeta = serde_json::from_value(secret["metadata"].take())?;
-        if let Some(name) = metadata.name.as_ref().filter(|_| is_due(&metadata)) {
+        let name = metadata.name.clone().unwrap_or_default();
+        if is_due(&metadata) {
             api.delete(&format!("{SECRETS}/{name}")).await?;
-            deleted.push(name.clone());
+        } else {
+            kept.push(name);
         }
     }
-    Ok(deleted)
+    Ok(kept)
 }

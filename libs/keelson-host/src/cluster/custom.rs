@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::api::{ApiClient, is_not_found, percent_encode, status_code};
 use super::config_store::random_hex;
 
-fn collection<K: CustomKind>(namespace: &str) -> String {
+pub(super) fn collection<K: CustomKind>(namespace: &str) -> String {
     let scope = match namespace {
         "" => String::new(),
         namespace => format!("/namespaces/{}", percent_encode(namespace)),
@@ -21,7 +21,7 @@ fn path<K: CustomKind>(namespace: &str, name: &str) -> String {
     format!("{}/{}", collection::<K>(namespace), percent_encode(name))
 }
 
-fn parse<K: CustomKind>(object: &Value) -> Result<TypedObject<K>> {
+pub(super) fn parse<K: CustomKind>(object: &Value) -> Result<TypedObject<K>> {
     Ok(CustomObject::read(object.to_string().as_bytes())?)
 }
 
