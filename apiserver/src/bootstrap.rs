@@ -45,9 +45,9 @@ const PRIORITIES: &[(&str, i64, &str)] = &[
 ];
 /// Label of nodes that run an API server.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// Annotation on `kube-system`: the default StorageClass has been created.
+/// Annotation on the namespace `kube-system`: the default StorageClass has been created.
 const STORAGE_MARK: &str = "keelson.dev/storage-class";
-/// Annotation on `kube-system`: the administrators' binding has been created.
+/// Annotation on the namespace `kube-system`: the administrators' ClusterRoleBinding has been created.
 const ADMINISTRATORS_MARK: &str = "keelson.dev/administrators";
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// Same period as upstream's service allocation repair.

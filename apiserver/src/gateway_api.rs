@@ -28,11 +28,13 @@ const INGRESS_CLASSES: Gvr = ("networking.k8s.io", "v1", "ingressclasses");
 /// Upstream's annotations for a CRD's release and channel.
 const VERSION: &str = "gateway.networking.k8s.io/bundle-version";
 const CHANNEL: &str = "gateway.networking.k8s.io/channel";
-/// CRD annotation with the version that Keelson installed. If [`VERSION`] differs, the CRD was replaced by another
-/// installer.
+/// Annotation on a CRD of the Gateway API: the version that Keelson installed.
+///
+/// If [`VERSION`] differs, the CRD was replaced by another installer.
 const OWN: &str = "keelson.dev/bundle-version";
-/// Annotations on `kube-system`: the classes have been created.
+/// Annotation on the namespace `kube-system`: the GatewayClass has been created.
 const GATEWAY_MARK: &str = "keelson.dev/gateway-class";
+/// Annotation on the namespace `kube-system`: the IngressClass has been created.
 const INGRESS_MARK: &str = "keelson.dev/ingress-class";
 /// The name of both classes.
 const CLASS: &str = "keelson";

@@ -18,7 +18,7 @@ use crate::bootstrap::Bootstrap;
 use crate::config::Config;
 use crate::gateway_api::CRDS;
 
-/// On a CRD: the release that wrote it.
+/// Annotation on a CRD of `keelson.dev`: the release that wrote it.
 const RELEASE_ANNOTATION: &str = "keelson.dev/release";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A deleted CRD is back after this long.

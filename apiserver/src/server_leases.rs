@@ -17,7 +17,7 @@ pub(crate) const LEASES: Gvr = ("coordination.k8s.io", "v1", "leases");
 const LEASE_DURATION: Duration = Duration::from_secs(30);
 /// Upstream's label for the Leases of API servers.
 const IDENTITY: &str = "apiserver.kubernetes.io/identity";
-/// Lease annotation with the server's address.
+/// Annotation on an API server's Lease: the server's address.
 const ADDRESS: &str = "keelson.dev/address";
 
 pub(crate) fn lease_name(address: SocketAddr) -> String {

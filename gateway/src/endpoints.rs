@@ -16,7 +16,7 @@ use crate::endpoint_health::EndpointHealth;
 use crate::frontend::ProxyProtocolVersion;
 use crate::services::{PortSelector, ServicePortRef};
 
-/// On a Service: the PROXY protocol version to send on passthrough connections.
+/// Annotation that you set on a Service: the PROXY protocol version, such as `v2`, to send on passthrough connections.
 const PROXY_PROTOCOL_ANNOTATION: &str = "gateway.keelson.dev/proxy-protocol";
 /// `appProtocol` values of Services that use cleartext HTTP/2, as gRPC does.
 const HTTP2_APP_PROTOCOLS: [&str; 2] = ["kubernetes.io/h2c", "grpc"];

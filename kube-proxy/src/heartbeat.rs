@@ -19,6 +19,7 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use crate::sync::RuleSyncStatus;
 
 const NAMESPACE: &str = "kube-system";
+/// Label on a Lease: it is the heartbeat of a kube-proxy.
 const LABEL: &str = "keelson.dev/kube-proxy";
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -19,7 +19,7 @@ use super::plan::{self, FencingRecord, NodeState, Observed, OutOfService, Step};
 pub(super) const NODES: &str = "/api/v1/nodes";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const CONFIG_MAP: &str = "keelson-fencing";
-/// Makes the nodes with our taint selectable.
+/// Label on a Node: Keelson has confirmed that it is powered off, and tainted it as out of service.
 pub(super) const FENCED_LABEL: &str = "node.keelson.dev/fenced";
 pub(super) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const TAINT_PREFIX: &str = "fenced-";

@@ -10,8 +10,11 @@ use serde_json::Value;
 
 use super::state::AppliedObject;
 
-/// The nodes whose folder has the object, separated by commas.
+/// Annotation on an object from a manifest: the nodes whose folder has it, or `ClusterConfiguration`, separated by
+/// commas.
 pub(super) const NODES_ANNOTATION: &str = "keelson.dev/manifest-nodes";
+/// Annotation that you set on an object in a manifest: `true` allows its deletion once it leaves the manifests, and
+/// `false` forbids it.
 pub(super) const PRUNE_ANNOTATION: &str = "keelson.dev/prune";
 pub(super) const CRD: &str = "CustomResourceDefinition";
 /// Deleting these destroys data or other objects.

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 pub(super) const CONFIGURATION: &str = "ClusterConfiguration";
 /// Starts the file names of that key.
 const CONFIGURED_PREFIX: &str = "ClusterConfiguration:";
-/// `node=digest` for each node, on an object that is in several folders.
+/// Annotation on an object from the manifests of several nodes: `node=digest` for each node.
 pub(super) const DIGESTS_ANNOTATION: &str = "keelson.dev/manifest-digests";
 
 pub(super) fn configured_file(name: &str) -> String {

@@ -29,8 +29,10 @@ use kube_controller_manager_shared::ingress_informers::{GROUP, GatewaySpec, Ingr
 use kube_controller_manager_shared::semantic;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup};
 
-/// List the keys that were copied from `spec.infrastructure`, so that they can be removed again.
+/// Annotation on a Gateway's Service: the labels that were copied from `spec.infrastructure`.
 const COPIED_LABELS: &str = "gateway.keelson.dev/infrastructure-labels";
+/// Annotation on a Gateway's Service: the annotations that were copied from `spec.infrastructure`, so that they can be
+/// removed again.
 const COPIED_ANNOTATIONS: &str = "gateway.keelson.dev/infrastructure-annotations";
 /// The Ingress ports, which the gateways open under the same number.
 const INGRESS_PORTS: [ServicePortKey; 3] = [(80, false), (443, false), (443, true)];

@@ -24,6 +24,7 @@ use keys::KeyRing;
 pub(crate) use keys::PublicKey;
 
 pub(crate) const DEVICE: &str = "keelson-wg";
+/// Annotation on a Node: its public WireGuard key.
 pub(crate) const KEY_ANNOTATION: &str = "keelson.dev/wireguard-public-key";
 /// Outer IPv6, UDP and WireGuard headers.
 pub(crate) const OVERHEAD: u32 = 80;

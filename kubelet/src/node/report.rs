@@ -363,7 +363,10 @@ impl NodeStatusReporter {
                     (local_volumes::nfs::SUPPORTED.to_owned(), "true".to_owned()),
                     (creation::TRACKED.to_owned(), "true".to_owned()),
                     (copy::jobs::SUPPORTED.to_owned(), "true".to_owned()),
-                    (volume_backup::RESTORE_SUPPORT_ANNOTATION.to_owned(), "true".to_owned()),
+                    (
+                        keelson_api::names::RESTORES_VOLUMES_ANNOTATION.to_owned(),
+                        "true".to_owned(),
+                    ),
                     (
                         local_volumes::moves::SUPPORTED.to_owned(),
                         local_volumes::moves::SUPPORTS_TASKS.to_owned(),

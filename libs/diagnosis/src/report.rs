@@ -11,7 +11,8 @@ use crate::json::Json;
 
 /// Messages are written by tenants and can have any length.
 const MAX_TEXT_CHARS: usize = 600;
-/// The reasons of the warnings that an object's owner has accepted, separated by commas.
+/// Annotation that you set on any namespaced object: the reasons of the warnings that the diagnosis hides, separated by
+/// commas.
 const ACKNOWLEDGED_ANNOTATION: &str = "keelson.dev/acknowledged";
 
 #[derive(Debug, Serialize)]

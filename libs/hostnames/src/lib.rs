@@ -20,7 +20,8 @@ pub use policy::{HostPolicy, POLICY_CONFIG_MAP};
 
 /// The namespace of the ConfigMaps [`POLICY_CONFIG_MAP`] and [`LEDGER_CONFIG_MAP`], where tenants cannot write.
 pub const NAMESPACE: &str = "kube-system";
-/// On an Ingress, Gateway or ListenerSet: other namespaces that may use its hosts, separated by commas; `*` for all.
+/// Annotation that you set on an Ingress, Gateway or ListenerSet: other namespaces that may use its hosts, separated by
+/// commas; `*` for all.
 pub const SHARED_WITH_ANNOTATION: &str = "gateway.keelson.dev/shared-with";
 
 /// Lowercases a hostname or wildcard and strips its trailing dot. `None` if the text is neither.

@@ -12,11 +12,13 @@ use crate::{Conditions, is_default, schema};
 /// The name of the only object.
 pub const NAME: &str = "cluster";
 pub const READY: &str = "Ready";
-/// On the object: which revision an agent has written into which generation's spec.
+/// Annotation on the ClusterConfiguration: which revision an agent has written into which generation's spec.
 pub const EXPORTED_ANNOTATION: &str = "keelson.dev/exported";
-/// On the object: a [`Request`], as JSON.
+/// Annotation on the ClusterConfiguration: who has run `keelson config apply`, and with which options.
+///
+/// A [`Request`], as JSON.
 pub const REQUEST_ANNOTATION: &str = "keelson.dev/request";
-/// On the Secrets in which `keelson config apply` hands secret values to the agents.
+/// Label on a Secret: `keelson config apply` hands secret values to the agents in it.
 pub const TRANSFER_LABEL: &str = "keelson.dev/config-values";
 
 /// The keys that the object cannot hold, as JSON Pointers in which `*` is any name.

@@ -22,15 +22,17 @@ pub const AGENT_USER_PREFIX: &str = "system:keelson-agent:";
 /// deletes. While the binding exists, kube-apiserver refuses the node's requests; up to 0.3.0, it only applies the
 /// policy. A missing Node is no sign of removal: a kubelet creates its own, and again after `kubectl delete node`.
 pub const REMOVED_NODE_PREFIX: &str = "keelson-removed-";
-/// The taint and label of a Node that both the API and its peers have lost. It triggers fencing. A node can set its own
-/// labels, so only the taint is trusted.
+/// Taint and label on a Node: both the API server and its peers have lost it. This triggers fencing.
+///
+/// A node can set its own labels, so only the taint is trusted.
 pub const NODE_LOST: &str = "node.keelson.dev/lost";
-/// On a Node whose host shuts down in order: the ID of the boot that ends, so that it has no effect in a later one,
-/// whatever kubelet runs then.
+/// Annotation on a Node: its host shuts down in order. The value is the ID of the boot that ends.
+///
+/// It thus has no effect in a later boot, whatever kubelet runs then.
 pub const SHUTDOWN_ANNOTATION: &str = "node.keelson.dev/shutdown";
-/// On a Node: its agent's revision and units, as JSON.
+/// Annotation on a Node: its agent's revision and units, as JSON.
 pub const NODE_REPORT_ANNOTATION: &str = "keelson.dev/config";
-/// On the Lease of a node's kube-proxy or gateway: why that daemon does not do its job.
+/// Annotation on the Lease of a kube-proxy or gateway: why that daemon does not do its job.
 pub const PROBLEM_ANNOTATION: &str = "keelson.dev/problem";
 /// The sandbox image, which is built into the kubelet and never pulled. It must match containerd's `sandbox_image`.
 pub const PAUSE_IMAGE: &str = "keelson.dev/pause:1";
@@ -39,50 +41,83 @@ pub const SERVERS_EXTENSION: &str = "keelson.dev/servers";
 
 // Annotations of `kube-system`.
 
-/// Enforces the authorization of a ResourceClaim's status, whether or not its feature gate is named.
+/// Annotation that you set on the namespace `kube-system`: enforces the authorization of a ResourceClaim's status. New
+/// clusters have it.
 pub const ENFORCE_DRA_AUTHORIZATION: &str = "keelson.dev/enforce-dra-authorization";
-/// `false` if kube-proxy does not implement Services.
+/// Annotation on the namespace `kube-system`: `false` if kube-proxy does not implement Services.
 pub const SERVICE_PROXY_ANNOTATION: &str = "keelson.dev/service-proxy";
 
 // Services and gateways.
 
-/// On a Service whose addresses come from the cluster's own pool. Other addresses are announced by whatever assigned
-/// them.
+/// Annotation on a Service: its addresses come from the cluster's own pool. Other addresses are announced by whatever
+/// assigned them.
 pub const POOL_ANNOTATION: &str = "keelson.dev/load-balancer-pool";
-/// On the Lease of each gateway.
+/// Label on a Lease: it is the heartbeat of a gateway.
 pub const GATEWAY_LEASE_LABEL: &str = "keelson.dev/gateway";
-/// On a Service: the Gateway whose address it provides.
+/// Annotation on a Service: the Gateway whose address it provides.
 pub const GATEWAY_ANNOTATION: &str = "gateway.keelson.dev/gateway";
-/// On a gateway's Lease: the ports that are in use by something else on its node.
+/// Annotation on a gateway's Lease: the ports that something else uses on its node.
 pub const PORTS_TAKEN_ANNOTATION: &str = "keelson.dev/ports-taken";
-/// On the TLS Secrets that the ACME controller manages: the CA's directory URL. It never touches other Secrets.
+/// Annotation on a TLS Secret: the directory URL of the CA that issued it. The ACME controller never touches other
+/// Secrets.
 pub const ACME_SERVER_ANNOTATION: &str = "gateway.keelson.dev/acme-server";
 
 // Local volumes.
 
 /// The built-in provisioner's name in a StorageClass.
 pub const LOCAL_PROVISIONER: &str = "keelson.dev/node-folder";
-/// On a PersistentVolume: its node, by which the kubelet finds it.
+/// Label on a PersistentVolume: its node, by which the kubelet finds it.
 pub const VOLUME_NODE_LABEL: &str = "keelson.dev/node";
-/// On a PersistentVolume: the namespace that requested the copy.
+/// Label on a PersistentVolume: the namespace that requested the copy.
 pub const VOLUME_NAMESPACE_LABEL: &str = "keelson.dev/namespace";
-/// On a Node whose kubelet records in the claim that it has created a volume. The provisioner copies it to new volumes;
-/// on those, a missing record proves that they were never used.
+/// Annotation on a Node or a PersistentVolume: the kubelet records in the claim that it has created the volume.
+///
+/// The provisioner copies it from the Node to new volumes. On those, a missing record proves that they were never used.
 pub const TRACKS_CREATION_ANNOTATION: &str = "keelson.dev/tracks-volume-creation";
-/// On a Node whose kubelet can copy volumes.
+/// Annotation on a Node: its kubelet can copy volumes.
 pub const COPIES_VOLUMES_ANNOTATION: &str = "keelson.dev/copies-volumes";
-/// On a PersistentVolume: the volume to copy into it.
+/// Annotation on a PersistentVolume: the volume to copy into it.
 pub const COPY_SOURCE_ANNOTATION: &str = "keelson.dev/copy-source";
-/// On a PersistentVolume: the UID of the source's claim. A retained volume can pass to another tenant before it is
-/// copied.
+/// Annotation on a PersistentVolume: the UID of the source's claim.
+///
+/// A retained volume can pass to another tenant before it is copied.
 pub const COPY_SOURCE_CLAIM_ANNOTATION: &str = "keelson.dev/copy-source-claim";
-/// On a PersistentVolume: when its node has completed the copy.
+/// Annotation on a PersistentVolume: when its node has completed the copy.
 pub const COPIED_AT_ANNOTATION: &str = "keelson.dev/copied-at";
-/// On a PersistentVolume: why the copy fails.
+/// Annotation on a PersistentVolume: why the copy fails.
 pub const COPY_ERROR_ANNOTATION: &str = "keelson.dev/copy-error";
-/// On a PersistentVolume: its node's report on backups, as JSON.
+/// Annotation on a PersistentVolume: its node's report on backups, as JSON.
 pub const BACKUP_STATUS_ANNOTATION: &str = "keelson.dev/backup-status";
-/// On a PersistentVolume: its node's report on a restore, as JSON.
+/// Annotation on a PersistentVolume: its node's report on a restore, as JSON.
 pub const RESTORE_STATUS_ANNOTATION: &str = "keelson.dev/restore-status";
-/// On a PersistentVolume: its node's report on a move, as JSON.
+/// Annotation on a PersistentVolume: its node's report on a move, as JSON.
 pub const MOVE_STATUS_ANNOTATION: &str = "keelson.dev/move-status";
+/// Annotation on a Node: the directory of its volumes.
+pub const VOLUMES_DIRECTORY_ANNOTATION: &str = "keelson.dev/volumes";
+/// Annotation on a PersistentVolume: the state of its move, from start to end.
+pub const MOVE_ANNOTATION: &str = "keelson.dev/move";
+/// Annotation on a Node: its kubelet can send and receive volumes.
+pub const MOVES_VOLUMES_ANNOTATION: &str = "keelson.dev/moves-volumes";
+/// The NFS provisioner's name in a StorageClass.
+pub const NFS_PROVISIONER: &str = "keelson.dev/nfs";
+/// Annotation on a Node: its kubelet creates and removes the directories of NFS volumes.
+pub const PROVISIONS_NFS_ANNOTATION: &str = "keelson.dev/provisions-nfs";
+/// Annotation on a PersistentVolume: the octal mode of its new directory on the NFS server.
+pub const NFS_DIRECTORY_MODE_ANNOTATION: &str = "keelson.dev/nfs-directory-mode";
+/// Annotation on a PersistentVolume: where it was before an unfinished restore to another node, as a merge patch that
+/// puts it back.
+pub const RESTORE_ORIGIN_ANNOTATION: &str = "keelson.dev/restore-origin";
+/// Condition on a PersistentVolumeClaim: a pod has mounted its volume.
+pub const VOLUME_CREATED_CONDITION: &str = "keelson.dev/VolumeCreated";
+/// Annotation on a PersistentVolume: it is backed up, with the settings as JSON.
+pub const BACKUP_POLICY_ANNOTATION: &str = "keelson.dev/backup-policy";
+/// Annotation on a PersistentVolume: the result of the last verification of its backups, as JSON.
+pub const BACKUP_VERIFICATION_ANNOTATION: &str = "keelson.dev/backup-verification";
+/// Annotation on a PersistentVolume: asks its kubelet to restore a backup, as JSON.
+pub const RESTORE_ANNOTATION: &str = "keelson.dev/restore";
+/// Annotation on a PersistentVolume: a new value asks its kubelet for a backup now.
+pub const BACKUP_REQUEST_ANNOTATION: &str = "keelson.dev/backup-request";
+/// Annotation on a Node: its kubelet can restore volumes.
+///
+/// An older one would mount the data that is being replaced.
+pub const RESTORES_VOLUMES_ANNOTATION: &str = "keelson.dev/restores-volumes";

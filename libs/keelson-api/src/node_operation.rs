@@ -14,8 +14,9 @@ use crate::{Conditions, Time, is_default};
 pub const PROGRESSING: &str = "Progressing";
 pub const COMPLETE: &str = "Complete";
 pub const FAILED: &str = "Failed";
-/// Annotations of an operation that `keelson` has created: its subcommand, and the user and host that ran it.
+/// Annotation on a NodeOperation: the subcommand of `keelson` that created it.
 pub const COMMAND_ANNOTATION: &str = "keelson.dev/command";
+/// Annotation on a NodeOperation: the user and host that ran `keelson`.
 pub const OPERATOR_ANNOTATION: &str = "keelson.dev/operator";
 
 const MAX_NODES: usize = 5000;

@@ -1,7 +1,7 @@
 //! The state of a volume's backups.
 
 use jiff::Timestamp;
-use keelson_api::names::BACKUP_STATUS_ANNOTATION;
+use keelson_api::names::{BACKUP_POLICY_ANNOTATION, BACKUP_STATUS_ANNOTATION, BACKUP_VERIFICATION_ANNOTATION};
 use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
@@ -16,7 +16,7 @@ pub struct BackupPolicy {
 }
 
 impl JsonAnnotation for BackupPolicy {
-    const KEY: &'static str = "keelson.dev/backup-policy";
+    const KEY: &'static str = BACKUP_POLICY_ANNOTATION;
 }
 
 /// Written by the kubelet.
@@ -72,5 +72,5 @@ pub struct Verification {
 }
 
 impl JsonAnnotation for Verification {
-    const KEY: &'static str = "keelson.dev/backup-verification";
+    const KEY: &'static str = BACKUP_VERIFICATION_ANNOTATION;
 }

@@ -24,6 +24,8 @@ pub struct MoveOrder {
 }
 
 impl JsonAnnotation for MoveOrder {
+    /// Annotation on a PersistentVolume that holds no data: the part of a move for a node that cannot read a
+    /// VolumeTask.
     const KEY: &'static str = "keelson.dev/move-order";
 }
 

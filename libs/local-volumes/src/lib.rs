@@ -12,17 +12,15 @@ pub mod task;
 
 use std::borrow::Cow;
 
-pub use keelson_api::names::LOCAL_PROVISIONER as PROVISIONER;
-pub use keelson_api::names::VOLUME_NODE_LABEL as NODE_LABEL;
+pub use keelson_api::names::{
+    LOCAL_PROVISIONER as PROVISIONER, MOVE_ANNOTATION as MOVE, VOLUME_NODE_LABEL as NODE_LABEL,
+    VOLUMES_DIRECTORY_ANNOTATION as VOLUMES_DIRECTORY,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
 /// The annotation in which a PersistentVolume names its provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// The Node annotation with the directory of its volumes.
-pub const VOLUMES_DIRECTORY: &str = "keelson.dev/volumes";
-/// A volume has this annotation from the start of a move to its end.
-pub const MOVE: &str = "keelson.dev/move";
 
 /// Leaves room below `PATH_MAX` for the names of a volume and its work files.
 const MAX_DIRECTORY_BYTES: usize = 1024;

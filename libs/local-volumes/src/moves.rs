@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 
 use keelson_api::names::MOVE_STATUS_ANNOTATION;
+pub use keelson_api::names::MOVES_VOLUMES_ANNOTATION as SUPPORTED;
 use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
 
-/// The Node annotation of a kubelet that can send and receive volumes.
-pub const SUPPORTED: &str = "keelson.dev/moves-volumes";
 /// Its value if the kubelet reads VolumeTasks.
 pub const SUPPORTS_TASKS: &str = "tasks";
 const MAX_ID_LENGTH: usize = 32;

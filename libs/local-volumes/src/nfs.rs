@@ -7,12 +7,10 @@
 //! Kubelets do that work because kube-controller-manager cannot mount. They take turns, and the PersistentVolume goes
 //! last, so nothing has to be handed over.
 
-/// Its name in a StorageClass.
-pub const PROVISIONER: &str = "keelson.dev/nfs";
-/// Set on a Node whose kubelet creates and removes these directories.
-pub const SUPPORTED: &str = "keelson.dev/provisions-nfs";
-/// The annotation of a PersistentVolume with the octal mode of its new directory.
-pub const DIRECTORY_MODE: &str = "keelson.dev/nfs-directory-mode";
+pub use keelson_api::names::{
+    NFS_DIRECTORY_MODE_ANNOTATION as DIRECTORY_MODE, NFS_PROVISIONER as PROVISIONER,
+    PROVISIONS_NFS_ANNOTATION as SUPPORTED,
+};
 /// Any container user may write, because `fsGroup` does not apply to NFS.
 pub const DEFAULT_MODE: u32 = 0o777;
 

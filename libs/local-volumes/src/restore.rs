@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use keelson_api::names::RESTORE_STATUS_ANNOTATION;
+pub use keelson_api::names::RESTORE_ORIGIN_ANNOTATION as ORIGIN_ANNOTATION;
+use keelson_api::names::{RESTORE_ANNOTATION, RESTORE_STATUS_ANNOTATION};
 use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
@@ -39,11 +40,8 @@ pub enum ExistingData {
     DeleteIfUnchangedSince(Timestamp),
 }
 
-/// While a restore to another node is unfinished: where the volume was, as a merge patch that puts it back.
-pub const ORIGIN_ANNOTATION: &str = "keelson.dev/restore-origin";
-
 impl JsonAnnotation for RestoreRequest {
-    const KEY: &'static str = "keelson.dev/restore";
+    const KEY: &'static str = RESTORE_ANNOTATION;
 }
 
 /// Written by the kubelet.

@@ -3,14 +3,13 @@
 //! kube-controller-manager exports the resulting deadlines, so alerts repeat no rule and also fire for a dead node.
 
 use jiff::{SignedDuration, Timestamp};
+pub use keelson_api::names::VOLUME_CREATED_CONDITION as CREATED_CONDITION;
 
 use crate::backup::{BackupPolicy, BackupStatus, Verification};
 use crate::moves::{MoveRequest, MoveStatus};
 use crate::restore::{RestoreRequest, RestoreStatus};
 use crate::{JsonAnnotation, MOVE, Progress};
 
-/// The condition of a PersistentVolumeClaim whose volume a pod has mounted.
-pub const CREATED_CONDITION: &str = "keelson.dev/VolumeCreated";
 const MIN_BACKUP_GRACE: SignedDuration = SignedDuration::from_hours(1);
 const MAX_VERIFICATION_AGE: SignedDuration = SignedDuration::from_hours(3 * 24);
 

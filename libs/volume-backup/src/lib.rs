@@ -18,8 +18,3 @@ pub use error::ResticError;
 pub use repository::{Destination, RepositoryPath, S3Destination};
 pub use restic::{PROBE_STALL_LIMIT, Restic, TRANSFER_STALL_LIMIT};
 pub use snapshot::{DATA_NAME, Snapshot, VolumeDescription};
-
-/// A new value of this PersistentVolume annotation asks the kubelet for a backup now.
-pub const REQUEST_ANNOTATION: &str = "keelson.dev/backup-request";
-/// The Node annotation of a kubelet that restores volumes. An older one would mount the data that is being replaced.
-pub const RESTORE_SUPPORT_ANNOTATION: &str = "keelson.dev/restores-volumes";

@@ -5,11 +5,11 @@ use api::Object as _;
 use api::core::v1::{Node, PersistentVolume, Pod};
 use api::storage::v1::StorageClass;
 use jiff::{SignedDuration, Timestamp};
+use keelson_api::names::RESTORES_VOLUMES_ANNOTATION;
 use keelson_api::volume_backup::StoredBackup;
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION};
 use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONER, VOLUMES_DIRECTORY};
-use volume_backup::RESTORE_SUPPORT_ANNOTATION;
 
 /// A kubelet creates an empty volume only under the name `pvc-UID`, so no pod can start on this one without its data.
 pub const RESTORED_VOLUME_PREFIX: &str = "pvc-restored-";
@@ -71,7 +71,7 @@ pub fn directory_on<'a>(node: &'a Node, class: Option<&'a StorageClass>) -> Resu
     let name = node.name();
     ensure!(is_ready(node), "the node {name} is not Ready");
     ensure!(
-        node.annotations().contains_key(RESTORE_SUPPORT_ANNOTATION),
+        node.annotations().contains_key(RESTORES_VOLUMES_ANNOTATION),
         "the kubelet of {name} cannot restore volumes; upgrade it"
     );
     let of_class = class.and_then(|class| class.parameters.as_ref()?.get("path"));

@@ -16,7 +16,7 @@ use kube_controller_manager_shared::ingress_informers::{
     GROUP, GatewayClassSpec, GatewaySpec, IngressCaches, is_accepted, parent,
 };
 
-/// Set to `false` on an Ingress, Gateway or ListenerSet to opt out.
+/// Annotation that you set on an Ingress, Gateway or ListenerSet: `false` turns automatic certificates off.
 const ACME_ANNOTATION: &str = "gateway.keelson.dev/acme";
 /// Objects with such annotations are left to cert-manager.
 const CERT_MANAGER_PREFIX: &str = "cert-manager.io/";

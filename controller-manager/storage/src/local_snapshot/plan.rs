@@ -13,6 +13,7 @@ use super::objects::{self, API_VERSION, CLASSES, CONTENTS, finalizers, is_deleti
 use crate::persistent_volume::{PROVISIONER, copy};
 use kube_controller_manager_shared::indexes::node_of;
 
+/// Finalizer on a VolumeSnapshot of a local volume: Keelson has not cleaned up after it yet.
 const SNAPSHOT_FINALIZER: &str = "keelson.dev/snapshot-protection";
 /// Upstream's snapshot controller also adds this one, and leaves its removal to the driver.
 const CONTENT_FINALIZER: &str = "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";

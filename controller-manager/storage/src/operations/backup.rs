@@ -5,12 +5,13 @@ use std::sync::Arc;
 use api::core::v1::{Node, PersistentVolume};
 use api::{Object as _, ObjectKey};
 use client::{Client, TypedObject};
+use keelson_api::names::{BACKUP_REQUEST_ANNOTATION, RESTORES_VOLUMES_ANNOTATION};
 use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec, VolumeBackupStatus, VolumeMode};
 use keelson_api::volume_operation::NODE_ERROR;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
 use local_volumes::restore::RestoreRequest;
 use local_volumes::{JsonAnnotation as _, PROVISIONER};
-use volume_backup::{REQUEST_ANNOTATION, RESTORE_SUPPORT_ANNOTATION, Snapshot};
+use volume_backup::Snapshot;
 
 use super::state::{State, within_int64};
 use super::{Change, Operation, Plan, claim_key, request_id};
@@ -60,7 +61,7 @@ fn plan(
     };
     let id = request_id(object);
     let report = BackupStatus::from_annotations(volume.annotations()).unwrap_or_default();
-    let requested = volume.annotations().get(REQUEST_ANNOTATION);
+    let requested = volume.annotations().get(BACKUP_REQUEST_ANNOTATION);
     let state = if report.request.as_ref() == Some(&id) {
         status.backup = stored_backup(volume, &report);
         result(&claim, &report, status.backup.as_ref())
@@ -81,7 +82,7 @@ fn plan(
         } else {
             let mut volume = volume.clone();
             let annotations = volume.metadata.annotations.get_or_insert_default();
-            annotations.insert(REQUEST_ANNOTATION.to_owned(), id);
+            annotations.insert(BACKUP_REQUEST_ANNOTATION.to_owned(), id);
             changes.push(Change::UpdateVolume(Box::new(volume)));
             running
         }
@@ -95,7 +96,7 @@ fn refusal(claim: &ObjectKey, volume: &PersistentVolume, node_name: &str, node: 
         ("BackupsOff", format!("{claim} is excluded from backups; {remedy}"))
     } else if !node.is_some_and(is_ready) {
         ("NodeNotReady", format!("the volume's node {node_name} is not Ready"))
-    } else if !node.is_some_and(|node| node.annotations().contains_key(RESTORE_SUPPORT_ANNOTATION)) {
+    } else if !node.is_some_and(|node| node.annotations().contains_key(RESTORES_VOLUMES_ANNOTATION)) {
         let message = format!("the kubelet of {node_name} cannot back up volumes; upgrade it");
         ("KubeletTooOld", message)
     } else if RestoreRequest::pending(volume.annotations()).is_some() {

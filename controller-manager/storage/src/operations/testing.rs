@@ -58,7 +58,7 @@ pub(super) fn annotated(annotations: &Value) -> Value {
 pub(super) fn node(name: &str, patch: &Value) -> Node {
     let node = json!({
         "metadata": {"name": name, "annotations": {
-            volume_backup::RESTORE_SUPPORT_ANNOTATION: "true",
+            keelson_api::names::RESTORES_VOLUMES_ANNOTATION: "true",
             local_volumes::moves::SUPPORTED: "true",
             VOLUMES_DIRECTORY: format!("/{name}"),
         }},

@@ -16,7 +16,7 @@ use super::local_provisioner::{self, NODE_LABEL};
 use super::{PROVISIONED_BY, PROVISIONER};
 use kube_controller_manager_shared::indexes::node_of;
 
-/// If `true`, releases the volume of a snapshot, so that the kubelet deletes it.
+/// Annotation that you set on a snapshot's PersistentVolume: `true` releases it, and the kubelet then deletes its data.
 pub(crate) const DISCARD: &str = "keelson.dev/discard";
 const CONTENT_KIND: &str = "VolumeSnapshotContent";
 

@@ -16,7 +16,7 @@ use kube_controller_manager_shared::pods;
 pub(crate) const NAMESPACE: &str = "kube-system";
 /// Followed by the volume's name.
 const POD_NAME_PREFIX: &str = "recycler-for-";
-/// Holds the UID of the PVC whose data is wiped.
+/// Annotation on a recycler pod: the UID of the claim whose data it wipes.
 const CLAIM_ANNOTATION: &str = "keelson.dev/recycled-claim";
 /// Host directories that the host's binaries need.
 const HOST_MOUNTS: [&str; 3] = ["/usr", "/lib", "/lib64"];

@@ -22,9 +22,10 @@ use serde_json::{Value, json};
 const NAMESPACE: &str = "keelson-users";
 const ACCOUNTS: &str = "/api/v1/namespaces/keelson-users/serviceaccounts";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
-/// On a user's ServiceAccount and bindings, with its name.
+/// Label on a user's ServiceAccount and bindings: the user's name.
 const USER_LABEL: &str = "keelson.dev/user";
 const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
+/// Annotation on a user's ServiceAccount: when the user's latest token expires.
 const EXPIRY_ANNOTATION: &str = "keelson.dev/expires";
 
 #[derive(clap::Args)]

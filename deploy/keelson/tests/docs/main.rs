@@ -8,6 +8,7 @@ mod cli;
 mod cluster_config;
 mod configuration;
 mod feature_gates;
+mod labels;
 mod links;
 mod metrics;
 mod source;

@@ -14,8 +14,11 @@ use super::task::Job;
 use kubelet_base::cluster::EventKind;
 use kubelet_base::runtime::labels;
 
+/// Annotation that you set on a pod: the command that runs before its volume is copied for a backup.
 const BEFORE_ANNOTATION: &str = "backup.keelson.dev/before";
+/// Annotation that you set on a pod: the command that runs after its volume is copied for a backup.
 const AFTER_ANNOTATION: &str = "backup.keelson.dev/after";
+/// Annotation that you set on a pod: the container that runs both commands. The default is the first.
 const CONTAINER_ANNOTATION: &str = "backup.keelson.dev/container";
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_COMMAND_BYTES: usize = 16 << 10;

@@ -10,6 +10,7 @@ use api::{Object as _, ObjectKey};
 use client::{Cache, Patch};
 use daemon::backoff::Backoff;
 use jiff::Timestamp;
+use keelson_api::names::BACKUP_REQUEST_ANNOTATION;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
 use local_volumes::moves::{MovePhase, MoveRequest};
 use local_volumes::restore::{ExistingData, RestoreRequest, RestoreStatus};
@@ -18,7 +19,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use volume_backup::{REQUEST_ANNOTATION, RepositoryPath, Restic, ResticError};
+use volume_backup::{RepositoryPath, Restic, ResticError};
 
 use super::take::{self, BackupRequest};
 use super::work_files::WorkFiles;
@@ -201,7 +202,7 @@ impl BackupTask {
     }
 
     async fn back_up_if_due(&mut self, volume: Arc<PersistentVolume>, policy: &BackupPolicy) {
-        let request_id = volume.annotations().get(REQUEST_ANNOTATION).cloned();
+        let request_id = volume.annotations().get(BACKUP_REQUEST_ANNOTATION).cloned();
         let is_manual = request_id.is_some() && request_id != self.backup_status.request;
         let is_due = schedule::is_due(policy, self.backup_status.last_good.as_ref(), Timestamp::now());
         let is_scheduled = (is_due || self.backup_failures > 0) && self.next_backup_attempt <= Instant::now();

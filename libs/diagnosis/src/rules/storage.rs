@@ -5,8 +5,8 @@ use serde_json::Value;
 use super::{PROGRESS_SECONDS, REACTION_SECONDS, local_volumes};
 use crate::findings::Findings;
 use crate::json::{Json, listed};
-use crate::snapshot::Snapshot;
 use crate::selector::volume_fits_node;
+use crate::snapshot::Snapshot;
 use crate::{FixAction, ObjectRef, Problem};
 
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {

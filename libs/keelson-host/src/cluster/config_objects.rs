@@ -13,7 +13,9 @@ const KUBE_SYSTEM: &str = "/api/v1/namespaces/kube-system";
 /// The field manager exempts these annotations from the cluster's admission policies.
 const KUBE_SYSTEM_PATCH: &str = "/api/v1/namespaces/kube-system?fieldManager=keelson";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
-/// Marks a Node that has received its labels, so that new ones can be listed cheaply.
+/// Label on a Node: it has received its labels from the cluster configuration.
+///
+/// New nodes can thus be listed cheaply.
 pub const LABELED: &str = "keelson.dev/labeled";
 
 /// `config` with the present contents of the ConfigMaps, which can also be edited directly.

@@ -27,6 +27,7 @@ use crate::config::ClusterConfig;
 use crate::config::render::PKI_DIR;
 
 const PART_BYTES: usize = 768 << 10;
+/// Label on a Secret: it holds a part of the encrypted keys of the cluster configuration.
 const PART_LABEL: &str = "keelson.dev/config-part";
 
 #[derive(Debug, thiserror::Error)]

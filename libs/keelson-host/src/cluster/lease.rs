@@ -17,9 +17,10 @@ use crate::system::{block_on, output};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 const NAME: &str = "keelson-rollout";
-/// The holder's boot ID and PID, by which its host can tell at once that it has ended.
+/// Annotation on a Lease that `keelson` or an agent holds: the holder's boot ID and PID, by which its host can tell at
+/// once that it has ended.
 const PROCESS_ANNOTATION: &str = "keelson.dev/process";
-/// The NodeOperation for which an agent holds it.
+/// Annotation on a Lease that an agent holds: the NodeOperation for which it does.
 const OPERATION_ANNOTATION: &str = "keelson.dev/operation";
 /// How much longer commands wait for such a Lease, so that another agent takes it and resumes the operation.
 const AGENTS_FIRST: Duration = Duration::from_secs(20);

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::api::ApiClient;
 use super::nodes;
 
+/// Annotation on a Node: it is cordoned for a reboot.
 pub const ANNOTATION: &str = "keelson.dev/reboot";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -21,7 +21,9 @@ const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
 const RBAC_PATH: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system";
 /// The group of the tokens that this tool creates; kube-apiserver has roles for it.
 const BOOTSTRAP_GROUP: &str = "system:bootstrappers:keelson";
-/// The label with a token's role, and its value for control plane tokens.
+/// Label on a join token's Secret: the role for which the token is valid.
+///
+/// The second element is the value for control plane tokens.
 const ROLE_LABEL: (&str, &str) = ("keelson.dev/joins-as", "control-plane");
 /// The Secret key that holds the sealed files.
 const SEALED_DATA_KEY: &str = "sealed";

@@ -12,6 +12,7 @@ use super::{CheckRun, poll};
 
 const NAMESPACES: &str = "/api/v1/namespaces";
 const NAME_PREFIX: &str = "keelson-check-";
+/// Label on a namespace: `keelson check` has created it.
 const LABEL: &str = "keelson.dev/check";
 /// Longer than a run with the largest timeout.
 pub const MAX_RUN_TIME: SignedDuration = SignedDuration::from_hours(1);

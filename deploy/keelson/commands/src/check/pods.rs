@@ -14,7 +14,7 @@ use super::namespace::MAX_RUN_TIME;
 use super::results::{Check, Verdict};
 use super::{CONCURRENCY, CheckRun, poll};
 
-/// Its value is the pod's name.
+/// Label on a pod of `keelson check`: the pod's name.
 pub const NAME_LABEL: &str = "keelson.dev/check-pod";
 const USER: u16 = 65535;
 const KUBELET_ADVICE: &str = "The control-plane nodes must reach TCP port 10250 of the node.";

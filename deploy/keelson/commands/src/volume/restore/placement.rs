@@ -104,16 +104,16 @@ fn is_in_topology(node: &Node, class: &StorageClass) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use keelson_api::names::RESTORES_VOLUMES_ANNOTATION;
     use local_volumes::VOLUMES_DIRECTORY;
     use serde_json::{Value, json};
-    use volume_backup::RESTORE_SUPPORT_ANNOTATION;
 
     use super::*;
 
     fn node(name: &str, patch: Value) -> Node {
         let mut node = json!({
             "metadata": {"name": name, "labels": {"rack": name}, "annotations": {
-                RESTORE_SUPPORT_ANNOTATION: "true",
+                RESTORES_VOLUMES_ANNOTATION: "true",
                 VOLUMES_DIRECTORY: "/volumes",
             }},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]},
@@ -129,7 +129,7 @@ mod tests {
             node("c-tainted", json!({"spec": {"taints": [{"effect": "NoSchedule"}]}})),
             node(
                 "d-old",
-                json!({"metadata": {"annotations": {RESTORE_SUPPORT_ANNOTATION: null}}}),
+                json!({"metadata": {"annotations": {RESTORES_VOLUMES_ANNOTATION: null}}}),
             ),
             node("e-busy", json!({})),
             node("f-free", json!({})),
