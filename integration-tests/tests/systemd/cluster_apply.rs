@@ -270,7 +270,8 @@ fn released_cluster_upgrades_and_rolls_back_with_apply() {
     );
     run(
         &hosts[0],
-        "/keelson/previous/keelson upgrade /keelson/previous; keelson config enable",
+        "for name in release-d361a4c release-5f10baa; do /keelson/$name/keelson upgrade /keelson/$name || exit; done
+        keelson config enable",
     );
     run(&workstation, &format!("/keelson/new/{APPLY} --release /keelson/new"));
     wait_for(&hosts[0], "kubectl get nodes -o jsonpath={..capacity.pods}", "77 77");
