@@ -77,7 +77,8 @@ cd /sys/fs/cgroup/kubepods.slice/*/*/cri-containerd-${container#containerd://}.s
 
 fn assert_daemons_are_protected(machine: &mut VirtualMachine) {
     for (unit, weight, mebibytes) in [
-        (".", 100, 512),
+        (".", 100, 544),
+        ("keelson-config.service", 1000, 32),
         ("kube-apiserver.service", 1000, 256),
         ("kube-controller-manager.service", 1000, 64),
         ("kube-scheduler.service", 1000, 32),
@@ -138,7 +139,8 @@ fn boot_cluster() -> VirtualMachine {
     );
     // On emulated CPUs a lease or a watchdog expires before it can be renewed.
     machine.run(
-        "mkdir -p /etc/kubernetes /etc/systemd/system/service.d
+        "mkdir -p /etc/kubernetes /etc/systemd/system/service.d /etc/systemd/system/keelson-config.service.d
+        printf '[Service]\\nWatchdogSec=1h\\n' > /etc/systemd/system/keelson-config.service.d/watchdog.conf
         printf '[Service]\\nWatchdogSec=0\\nTimeoutStartSec=600\\n' > /etc/systemd/system/service.d/slow.conf
         echo KUBE_CONTROLLER_MANAGER_ARGS=--leader-elect=false > /etc/kubernetes/kube-controller-manager.env
         echo KUBE_SCHEDULER_ARGS=--leader-elect=false > /etc/kubernetes/kube-scheduler.env",

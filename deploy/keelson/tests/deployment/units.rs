@@ -161,7 +161,7 @@ fn every_unit_user_is_in_sysusers() {
 #[test]
 fn daemons_have_cpu_weight_and_memory_protection() {
     let mut total = 0;
-    for (daemon, _) in DAEMONS {
+    for daemon in DAEMONS.map(|(daemon, _)| daemon).into_iter().chain(["keelson-config"]) {
         let text = unit(daemon);
         let setting = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
         assert_eq!(

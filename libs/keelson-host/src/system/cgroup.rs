@@ -13,7 +13,8 @@ use super::host::{self, MountInfo};
 
 /// The controllers that pods need, which cgroup v2 must delegate explicitly.
 const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
-/// The memory of a node's daemons that the kernel reclaims last: the sum of `MemoryLow=` in the units.
+/// The memory of a node's daemons that the kernel reclaims last: the sum of `MemoryLow=` in their units.
+/// A local node has no agent.
 const PROTECTED_MEBIBYTES: usize = 512;
 
 /// The cgroup hierarchies mounted on this host.
