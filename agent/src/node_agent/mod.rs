@@ -145,7 +145,7 @@ fn perform(action: &NodeAction) -> Result<()> {
         NodeActionType::Reboot => host::run("sh", &["-c", &reboot::script(&action.boot_id)?]).map(drop),
         // The operation holds the rollout Lease, and has checked the quorum.
         NodeActionType::RenewCertificates => retry_for(RENEWAL_RETRIES, || {
-            renewal::renew_due_with_lease(time::OffsetDateTime::now_utc())
+            renewal::follow_rotation(time::OffsetDateTime::now_utc())
         }),
         NodeActionType::CheckRelease | NodeActionType::UpgradeApiServer | NodeActionType::Upgrade => {
             bail!("the action lacks the field upgrade")

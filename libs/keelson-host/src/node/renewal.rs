@@ -43,7 +43,16 @@ pub fn renew_due(now: OffsetDateTime) -> Result<()> {
         }
         None => None,
     };
-    renew_due_with_lease(now)
+    // If the cluster is unreachable, still renew what can be renewed locally.
+    renew_with_lease(now, |error| {
+        output::line(format_args!("{error:#}"));
+        Ok(())
+    })
+}
+
+/// Takes this node's part in the current step of a CA rotation, whose operation holds the Lease.
+pub fn follow_rotation(now: OffsetDateTime) -> Result<()> {
+    renew_with_lease(now, Err)
 }
 
 /// Also returns the time until the next expiry. `None` if the renewal will not restart the control plane.
@@ -75,7 +84,7 @@ fn restart_urgency(now: OffsetDateTime) -> Result<Option<(Urgency, time::Duratio
 }
 
 /// Reads the state afresh, because the Lease's previous holder may have advanced a CA rotation.
-pub fn renew_due_with_lease(now: OffsetDateTime) -> Result<()> {
+fn renew_with_lease(now: OffsetDateTime, if_unreachable: fn(anyhow::Error) -> Result<()>) -> Result<()> {
     let found = HostState::read(Path::new("/"));
     let Some(machine) = found.machine else {
         output::line("this host is not part of a cluster");
@@ -96,19 +105,13 @@ pub fn renew_due_with_lease(now: OffsetDateTime) -> Result<()> {
             output::relative_time(left.whole_seconds())
         ));
     }
-    // If the cluster is unreachable, still renew what can be renewed locally.
-    let unknown = |error: anyhow::Error| output::line(format_args!("cannot check for a CA rotation: {error:#}"));
+    let unknown = |error: anyhow::Error| if_unreachable(error.context("cannot check for a CA rotation"));
     let is_renewed = if found.has_authority {
-        let shared = block_on(ca_rotation::pending_shared_keys(&pki))?.unwrap_or_else(|error| {
-            unknown(error);
-            None
-        });
+        let shared = block_on(ca_rotation::pending_shared_keys(&pki))?;
+        let shared = shared.or_else(|error| unknown(error).map(|()| None))?;
         (is_due || shared.is_some()) && renew_control_plane(machine, &pki, now, shared.as_ref())?
     } else {
-        let is_new = block_on(has_ca_changed(&pki))?.unwrap_or_else(|error| {
-            unknown(error);
-            false
-        });
+        let is_new = block_on(has_ca_changed(&pki))?.or_else(|error| unknown(error).map(|()| false))?;
         if is_due || is_new {
             block_on(renew_node())??;
         }
