@@ -27,6 +27,8 @@ use super::operation::Operation;
 use super::{backup, config_resource, config_rollout, manifests, operation};
 
 const ROLLBACK: &str = "config rollback";
+/// Longer than a renewal of certificates holds the rollout Lease.
+const RENEWAL_WAIT: Duration = Duration::from_secs(120);
 
 /// View and change the cluster configuration.
 #[derive(clap::Subcommand)]
@@ -156,7 +158,9 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
             keelson_core::fleet::remote::stay_until_released(|| lease.check())?;
         }
         ConfigCommand::Summary(FileArgument { file }) => {
-            output::line(serde_json::to_string(&Cluster::open()?.summary(file)?)?)
+            // `keelson apply` may have waited for a change after which a renewal restarts the only API server.
+            let cluster = Cluster::read(node_list()?.api()?.waiting_for_restarts(), true)?;
+            output::line(serde_json::to_string(&cluster.summary(file)?)?)
         }
     }
     Ok(())
@@ -222,7 +226,7 @@ fn change(
         if applies_new {
             operation::check(&ended)?;
             output::line("the configuration is applied");
-            return cluster.conclude(&new);
+            return cluster.conclude(command, &new);
         }
         lease = Some(lock()?);
         cluster = Cluster::open()?;
@@ -501,11 +505,15 @@ impl Cluster {
     }
 
     /// Does at once, and with output, what the agents and timers would do later, now that the cluster has `new`.
-    fn conclude(&self, new: &ClusterConfig) -> Result<()> {
+    fn conclude(&self, command: &str, new: &ClusterConfig) -> Result<()> {
         let has_new_backup = new.backup.is_some() && new.backup != self.current.backup;
         let ends_backups = new.backup.is_none() && self.stored.current.sealed.backup.is_set();
         let has_new_manifests = new.manifests != self.current.manifests;
         let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
+        // A renewal that has waited for the rollout would restart the API server under these steps. If a longer
+        // operation has the Lease, they are tried anyway.
+        let _lease = (has_new_backup || has_new_manifests || has_new_address)
+            .then(|| RolloutLease::acquire_within(&self.api, command, RENEWAL_WAIT).ok());
         block_on(config_resource::wait_for_export(&self.api))?;
         if has_new_address {
             // The agents do the same, but this node's admin kubeconfig should work when the command returns.

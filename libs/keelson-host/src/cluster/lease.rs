@@ -98,7 +98,7 @@ impl RolloutLease {
     }
 
     /// Waits up to `timeout` for a running command to end.
-    pub(crate) fn acquire_within(api: &ApiClient, command: &str, timeout: Duration) -> Result<Self> {
+    pub fn acquire_within(api: &ApiClient, command: &str, timeout: Duration) -> Result<Self> {
         Self::acquire_for(api, &format!("`keelson {command}` of {}", operator()), timeout)
     }
 
