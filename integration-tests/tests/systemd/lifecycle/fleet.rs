@@ -27,7 +27,7 @@ const KUBELET_SETTINGS: &str =
     "evictionHard: {nodefs.available: 1Gi}, evictionPressureTransitionPeriod: 10s, imageGCHighThresholdPercent: 100";
 /// The `passphrase` of [`NEW_SETTINGS`].
 pub const PASSPHRASE: &str = "secret";
-/// These need release 0.3.0.
+/// A cluster that starts from the last release gets these after its upgrade.
 const NEW_SETTINGS: &str = "fastFailover: true
 backup:
   keep: 2

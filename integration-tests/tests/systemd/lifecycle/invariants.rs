@@ -21,6 +21,8 @@ const MEASURE: &str = r"awk '/RssAnon/ {print $2}' status; ls fd | wc -l; ls tas
 const SERIES_ALLOWANCE: u64 = 3000;
 /// In the order of [`DAEMONS`].
 const METRICS_PORTS: [u16; 6] = [6443, 10257, 10259, 10250, 10249, 10254];
+/// Its unit and port.
+const AGENT: (&str, u16) = ("keelson-config", 10261);
 /// The scheduled and manual ones within `keepAllFor`, and the first ones of two days.
 const MAX_VOLUME_BACKUPS: usize = 6;
 
@@ -144,7 +146,8 @@ impl Run {
                 Role::ControlPlane => 0,
                 Role::Worker => 3,
             };
-            for (daemon, port) in DAEMONS.into_iter().zip(METRICS_PORTS).skip(first) {
+            let daemons = DAEMONS.into_iter().zip(METRICS_PORTS).skip(first);
+            for (daemon, port) in daemons.chain([AGENT]) {
                 let script = format!("cd /proc/$(systemctl show --value -p MainPID {daemon}); {MEASURE}");
                 let values = wait_for(machine, &script, RECOVERY_TIMEOUT);
                 for (measure, value) in MEASURES.into_iter().zip(values.lines()) {

@@ -25,7 +25,7 @@ pub enum Role {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Turns on the settings that the last release lacks.
+    /// Turns on backups and failover, and shortens the lifetimes.
     Configure,
     Add(HostId, Role),
     Remove(HostId),

@@ -127,11 +127,7 @@ impl Run {
                 }
                 self.assert_build();
             }
-            Action::RotateCa => command(
-                self.fleet.control_plane(),
-                "keelson pki rotate-ca --ssh root",
-                interruption,
-            ),
+            Action::RotateCa => command(self.fleet.control_plane(), "keelson pki rotate-ca", interruption),
             Action::Restore(host) => self.restore(host, interruption),
             Action::MoveVolume(host) => {
                 let is_there = self.database_node() == name(host);
