@@ -178,12 +178,19 @@ fn has_labels(object: &[u8], pairs: &[(String, String)]) -> bool {
 /// Whether the kind supports only the name and namespace selectors. Such kinds accept the namespace even if
 /// cluster-scoped.
 fn has_only_default_fields(info: &ResourceInfo) -> bool {
-    unsupported_field_message(info, "").contains("known")
+    own_field_message(info, "").is_none()
 }
 
 /// Upstream's message for an unsupported field, which varies by kind.
 fn unsupported_field_message(info: &ResourceInfo, field: &str) -> String {
-    match (&*info.group, &*info.resource) {
+    own_field_message(info, field).unwrap_or_else(|| {
+        format!("{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
+    })
+}
+
+/// `None` for a kind with upstream's default conversion of field selectors.
+fn own_field_message(info: &ResourceInfo, field: &str) -> Option<String> {
+    Some(match (&*info.group, &*info.resource) {
         ("", "pods" | "nodes" | "namespaces" | "secrets" | "services" | "replicationcontrollers" | "events")
         | ("events.k8s.io", _)
         | ("certificates.k8s.io", "certificatesigningrequests") => format!("field label not supported: {field}"),
@@ -193,8 +200,8 @@ fn unsupported_field_message(info: &ResourceInfo, field: &str) -> String {
             format!("field label not supported for resource.k8s.io/{version}, Kind=ResourceSlice: {field}")
         }
         _ if info.is_custom() => format!("field label not supported: {field}"),
-        _ => format!("{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\""),
-    }
+        _ => return None,
+    })
 }
 
 /// The stored field behind a selectable field. events.k8s.io renames some fields of the stored Event.

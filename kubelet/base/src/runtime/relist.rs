@@ -31,7 +31,10 @@ const HEALTH_THRESHOLD_SECONDS: u64 = 180;
 
 /// The states of a pod's sandboxes and containers, by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct PodListing(BTreeMap<String, u8>);
+struct PodListing {
+    sandboxes: BTreeMap<String, cri::PodSandboxState>,
+    containers: BTreeMap<String, cri::ContainerState>,
+}
 
 /// Keyed by pod UID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,15 +48,15 @@ impl RuntimeListing {
             let Some(uid) = uid(&sandbox.labels) else { continue };
             pods.entry(uid)
                 .or_default()
-                .0
-                .insert(sandbox.id.clone(), 10 + sandbox.state as u8);
+                .sandboxes
+                .insert(sandbox.id.clone(), sandbox.state());
         }
         for container in containers {
             let Some(uid) = uid(&container.labels) else { continue };
             pods.entry(uid)
                 .or_default()
-                .0
-                .insert(container.id.clone(), container.state as u8);
+                .containers
+                .insert(container.id.clone(), container.state());
         }
         Self(pods)
     }

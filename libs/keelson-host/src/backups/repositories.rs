@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use volume_backup::{Destination, RepositoryPath, Restic, ResticError, Snapshot, VolumeDescription};
 
 use super::claims::ClaimName;
-use super::s3::S3Client;
+use super::s3::{S3Client, S3Error};
 use crate::cluster::api::ApiClient;
 use crate::cluster::volume_backups::{self, VolumeBackupAccess};
 use crate::config::backup::S3Settings;
@@ -230,7 +230,13 @@ fn check_can_unlock(destination: &Destination) -> Result<()> {
     let deleted = block_on(s3_client(s3)?.delete(&format!("{}{ABSENT_LOCK}", s3.prefix)))?;
     match deleted {
         // Google Cloud Storage reports that, unlike Amazon S3.
-        Err(error) if error.to_string().starts_with("NoSuchKey") => Ok(()),
+        Err(error)
+            if error
+                .downcast_ref()
+                .is_some_and(|refusal: &S3Error| refusal.code == "NoSuchKey") =>
+        {
+            Ok(())
+        }
         deleted => deleted.map(drop).with_context(|| {
             format!(
                 "cannot delete restic's locks, which needs s3:DeleteObject for {}/{}*/locks/*, also with keepAll",

@@ -275,6 +275,15 @@ fn child_text<'a>(parent: Node<'a, '_>, name: &str) -> Option<&'a str> {
     parent.children().find(|child| child.has_tag_name(name))?.text()
 }
 
+/// A refusal by the server.
+#[derive(Debug, thiserror::Error)]
+#[error("{code}: {message}")]
+pub struct S3Error {
+    /// Such as `NoSuchKey`.
+    pub code: String,
+    message: String,
+}
+
 fn response_error(response: &Response<Bytes>) -> anyhow::Error {
     let field = |name| xml_field(response, name);
     let Some(code) = field("Code") else {
@@ -291,10 +300,8 @@ fn response_error(response: &Response<Bytes>) -> anyhow::Error {
         "RequestTimeTooSkewed" => "; check this host's clock",
         _ => "",
     };
-    anyhow!(
-        "{code}: {}{remedy}",
-        field("Message").unwrap_or_default().trim_end_matches('.')
-    )
+    let message = format!("{}{remedy}", field("Message").unwrap_or_default().trim_end_matches('.'));
+    S3Error { code, message }.into()
 }
 
 #[cfg(test)]

@@ -3,5 +3,5 @@
 mod client;
 mod settings;
 
-pub use client::S3Client;
+pub use client::{S3Client, S3Error};
 pub use settings::read_settings;
