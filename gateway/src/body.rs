@@ -150,14 +150,14 @@ pub(crate) enum BackendBody {
 #[derive(Debug)]
 pub(crate) struct MirroredBody {
     parts: mpsc::Receiver<Bytes>,
-    is_whole: Arc<AtomicBool>,
+    is_complete: Arc<AtomicBool>,
 }
 
-/// The sending end of a mirrored body. The copy is complete only once `is_whole` is set.
+/// The sending end of a mirrored body. The copy is complete only once `is_complete` is set.
 #[derive(Debug)]
 struct MirrorSender {
     parts: mpsc::Sender<Bytes>,
-    is_whole: Arc<AtomicBool>,
+    is_complete: Arc<AtomicBool>,
 }
 
 /// A body that can be used for several attempts until one reads from it. Clones share the body; most requests have
@@ -317,14 +317,14 @@ impl RetryableBody {
             return BackendBody::Empty;
         };
         let (sender, receiver) = mpsc::channel(MIRROR_BUFFER_CHUNKS);
-        let is_whole = Arc::new(AtomicBool::new(false));
+        let is_complete = Arc::new(AtomicBool::new(false));
         content.copies.lock().push(MirrorSender {
             parts: sender,
-            is_whole: is_whole.clone(),
+            is_complete: is_complete.clone(),
         });
         BackendBody::Copied(MirroredBody {
             parts: receiver,
-            is_whole,
+            is_complete,
         })
     }
 }
@@ -365,7 +365,7 @@ impl SharedBodyState {
         if is_last || self.body.lock().is_end_stream() {
             copies
                 .drain(..)
-                .for_each(|copy| copy.is_whole.store(true, Ordering::Release));
+                .for_each(|copy| copy.is_complete.store(true, Ordering::Release));
         }
         Poll::Ready(frame)
     }
@@ -405,7 +405,7 @@ impl Body for BackendBody {
             Self::Offered(body) => Pin::new(body).poll_frame(cx),
             Self::Copied(copied) => copied.parts.poll_recv(cx).map(|part| match part {
                 Some(part) => Some(Ok(Frame::data(part))),
-                None if copied.is_whole.load(Ordering::Acquire) => None,
+                None if copied.is_complete.load(Ordering::Acquire) => None,
                 None => Some(Err(MirrorIncomplete.into())),
             }),
         }

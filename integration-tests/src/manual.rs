@@ -11,7 +11,7 @@ pub struct Line {
     /// The command, without a trailing comment.
     pub text: String,
     /// Whether it is in an `sh` block, to be run as written. Inline code may be only part of a command.
-    pub is_whole: bool,
+    pub is_in_block: bool,
 }
 
 /// The commands of the READMEs and of every hand-written page under `docs`, in the repository at `root`.
@@ -44,13 +44,13 @@ fn of_page(page: &str, text: &str) -> Vec<Line> {
     let mut block_language = None;
     // `lines` also strips the carriage return of CRLF.
     for (number, line) in text.lines().enumerate() {
-        let mut add = |code: &str, is_whole| {
+        let mut add = |code: &str, is_in_block| {
             let code = code.split(" #").next().unwrap_or_default();
             let parts = code.split("&&").flat_map(|part| part.split("; "));
             found.extend(parts.map(|part| Line {
                 place: format!("{page}:{}", number + 1),
                 text: part.trim().to_owned(),
-                is_whole,
+                is_in_block,
             }));
         };
         match (block_language, line.trim().strip_prefix("```")) {
@@ -82,7 +82,7 @@ mod tests {
             let lines = of_page("p", &page.replace('\n', line_ending));
             let found: Vec<_> = lines
                 .iter()
-                .map(|line| (&*line.place, &*line.text, line.is_whole))
+                .map(|line| (&*line.place, &*line.text, line.is_in_block))
                 .collect();
             assert_eq!(found, expected);
         }

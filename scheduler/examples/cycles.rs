@@ -11,9 +11,9 @@ use api::Object;
 use api::core::v1::Node;
 use client::Event;
 use kube_scheduler::cycle::NodePicker;
-use kube_scheduler::placers::ProfileMap;
 use kube_scheduler::pod::PodInfo;
 use kube_scheduler::profile::SchedulingProfile;
+use kube_scheduler::profile_map::ProfileMap;
 use kube_scheduler::queue::{BACKOFF, QueuedPod, SchedulingQueue};
 use kube_scheduler::scheduler::{Scheduler, SchedulerInput, SchedulingDecision};
 use serde_json::{Value, json};
@@ -130,12 +130,12 @@ struct Benchmark(Scheduler);
 
 impl Benchmark {
     fn new(nodes: usize) -> Self {
-        let placers = ProfileMap::new(vec![(
+        let profiles = ProfileMap::new(vec![(
             "default-scheduler".into(),
             NodePicker::new(SchedulingProfile::default(), 0),
         )]);
         let queue = SchedulingQueue::new(BACKOFF);
-        let mut trial = Self(Scheduler::new(placers, queue));
+        let mut trial = Self(Scheduler::new(profiles, queue));
         for number in 0..nodes {
             trial.handle_input(SchedulerInput::Node(Event::Added(node(number))));
         }

@@ -98,7 +98,7 @@ impl AffinityTerm {
             namespaces,
             namespace_selector,
             pods: PodMatcher::Labelled(selector),
-            with_leaving: true,
+            includes_terminating: true,
         };
         Self {
             topology_key: term.topology_key.clone(),

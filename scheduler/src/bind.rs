@@ -282,7 +282,7 @@ impl Binder {
             pod,
             why,
             // The node is released, so its nomination must go.
-            is_promised: false,
+            is_nominated: false,
             is_error: true,
         });
     }

@@ -456,15 +456,15 @@ mod tests {
     #[test]
     fn fit_error_lists_reasons() {
         let mut cluster = ClusterCache::default();
-        let mut placer = NodePicker::new(SchedulingProfile::default(), 0);
+        let mut picker = NodePicker::new(SchedulingProfile::default(), 0);
         let wanted = pod("p").cpu("2").info();
         assert_eq!(
-            placer.place(&wanted, &mut cluster).unwrap_err().to_string(),
+            picker.place(&wanted, &mut cluster).unwrap_err().to_string(),
             "no nodes available to schedule pods"
         );
         cluster.put_node(node("small").cpu("1").build());
         cluster.put_node(node("tainted").cpu("4").taint("k", "v", "NoSchedule").build());
-        let failure = placer.place(&wanted, &mut cluster).unwrap_err();
+        let failure = picker.place(&wanted, &mut cluster).unwrap_err();
         assert_eq!(
             failure.to_string(),
             "0/2 nodes are available: 1 Insufficient cpu, 1 node(s) had untolerated taint {k: v}."
@@ -481,10 +481,10 @@ mod tests {
         for name in ["a", "b", "c", "d"] {
             cluster.put_node(node(name).cpu("8").memory("8Gi").build());
         }
-        let mut placer = NodePicker::new(SchedulingProfile::default(), 0);
+        let mut picker = NodePicker::new(SchedulingProfile::default(), 0);
         for i in 0..8 {
             let pod = pod(&format!("p{i}")).cpu("1").memory("1Gi").info();
-            let placement = placer.place(&pod, &mut cluster).unwrap();
+            let placement = picker.place(&pod, &mut cluster).unwrap();
             cluster.place(pod, &placement.node);
         }
         assert!(
@@ -524,9 +524,9 @@ mod tests {
         for i in 0..600 {
             cluster.put_node(node(&format!("n{i}")).cpu(if i == 599 { "8" } else { "1" }).build());
         }
-        let mut placer = NodePicker::new(SchedulingProfile::default(), 0);
+        let mut picker = NodePicker::new(SchedulingProfile::default(), 0);
         assert_eq!(
-            placer.place(&pod("p").cpu("4").info(), &mut cluster).unwrap().node,
+            picker.place(&pod("p").cpu("4").info(), &mut cluster).unwrap().node,
             "n599"
         );
     }
@@ -546,9 +546,9 @@ mod tests {
             let small = pod(&format!("small{number}")).priority(0).cpu("0");
             cluster.place(small.info(), &name);
         }
-        let mut placer = NodePicker::new(SchedulingProfile::default(), 0);
+        let mut picker = NodePicker::new(SchedulingProfile::default(), 0);
         let urgent = pod("urgent").priority(5).cpu("4").info();
-        let crowded = placer.place(&urgent, &mut cluster).unwrap_err().crowded;
+        let crowded = picker.place(&urgent, &mut cluster).unwrap_err().crowded;
         assert_eq!(crowded, ["n7", "n300"]);
     }
 
@@ -560,13 +560,13 @@ mod tests {
             cluster.put_node(node(&name).cpu("1").label("only", &name).build());
             cluster.place(pod(&format!("p{number}")).cpu("1").info(), &name);
         }
-        let mut placer = NodePicker::new(SchedulingProfile::default(), 0);
+        let mut picker = NodePicker::new(SchedulingProfile::default(), 0);
         let urgent = pod("urgent").priority(5).cpu("1").info();
         let choosy = pod("choosy").priority(5).cpu("1").node_selector("only", "n7").info();
         let mut proposed = BTreeSet::new();
         for _ in 0..3 {
-            proposed.extend(placer.place(&urgent, &mut cluster).unwrap_err().crowded);
-            assert_eq!(placer.place(&choosy, &mut cluster).unwrap_err().crowded, ["n7"]);
+            proposed.extend(picker.place(&urgent, &mut cluster).unwrap_err().crowded);
+            assert_eq!(picker.place(&choosy, &mut cluster).unwrap_err().crowded, ["n7"]);
         }
         assert_eq!(proposed.len(), 300);
     }

@@ -21,9 +21,9 @@ use crate::device_binding;
 use crate::extender::ExtenderClient;
 use crate::failure_reporter::{FailureReporter, SchedulingFailure};
 use crate::metrics::Metrics;
-use crate::placers::ProfileMap;
 use crate::preemptor::Preemptor;
 use crate::profile::SchedulingProfile;
+use crate::profile_map::ProfileMap;
 use crate::queue::SchedulingQueue;
 use crate::scheduler::{Scheduler, SchedulerInput, SchedulingDecision};
 
@@ -72,11 +72,11 @@ impl SchedulerLoop {
         let named = config.profiles.iter().map(|profile| {
             let name = &profile.scheduler_name;
             let percentage = profile.percentage_of_nodes_to_score;
-            let placer = NodePicker::new(SchedulingProfile::new(&profile.settings), percentage);
-            tracing::info!(name, profile = ?placer.profile(), "scheduling");
-            (name.clone(), placer)
+            let picker = NodePicker::new(SchedulingProfile::new(&profile.settings), percentage);
+            tracing::info!(name, profile = ?picker.profile(), "scheduling");
+            (name.clone(), picker)
         });
-        let placers = ProfileMap::new(named.collect());
+        let profiles = ProfileMap::new(named.collect());
         let component = config.scheduler_names().first().copied().unwrap_or("default-scheduler");
         let events = EventRecorder::new(client, component, "");
         let extenders = Arc::new(ExtenderClient::new(client.clone(), &config.extenders)?);
@@ -115,7 +115,7 @@ impl SchedulerLoop {
             failure_log: FailureLog::new("preempt lower-priority pods", API_REMEDY),
         };
         let scheduler =
-            Scheduler::new(placers, SchedulingQueue::new(config.backoff)).with_extenders(config.extenders.clone());
+            Scheduler::new(profiles, SchedulingQueue::new(config.backoff)).with_extenders(config.extenders.clone());
         Ok(Self {
             client: client.clone(),
             scheduler,
@@ -210,10 +210,10 @@ impl SchedulerLoop {
                 queued,
                 why,
                 preemption,
-                is_promised,
-                returns,
+                is_nominated,
+                claim_to_deallocate,
             } => {
-                if let Some(claim) = returns {
+                if let Some(claim) = claim_to_deallocate {
                     tracing::info!(pod = %queued.pod.key, claim = claim.name(), "deallocating a ResourceClaim so that the pod can use other nodes");
                     let client = self.client.clone();
                     daemon::spawn(async move { device_binding::deallocate(&client, &claim).await });
@@ -229,7 +229,7 @@ impl SchedulerLoop {
                 let _ = self.explanations.send(SchedulingFailure {
                     pod: queued.pod,
                     why: why.to_string(),
-                    is_promised,
+                    is_nominated,
                     is_error: false,
                 });
             }

@@ -25,7 +25,7 @@ pub(crate) struct SchedulingFailure {
     pub pod: Arc<PodInfo>,
     pub why: String,
     /// Whether the pod is nominated to a node.
-    pub is_promised: bool,
+    pub is_nominated: bool,
     /// Whether the pod fit on a node but binding failed. The binder records the event for that.
     pub is_error: bool,
 }
@@ -85,13 +85,13 @@ fn unschedulable_status_patch(explanation: &SchedulingFailure, now: jiff::Timest
     let SchedulingFailure {
         pod,
         why,
-        is_promised,
+        is_nominated,
         is_error,
     } = explanation;
     let reason = if *is_error { "SchedulerError" } else { "Unschedulable" };
     let reported = pod.pending.as_ref().map(|details| &details.status);
     let mut status = serde_json::Map::new();
-    if !is_promised && reported.is_some_and(|reported| reported.nominated.is_some()) {
+    if !is_nominated && reported.is_some_and(|reported| reported.nominated.is_some()) {
         status.insert("nominatedNodeName".into(), serde_json::Value::Null);
     }
     let reported_condition = reported.and_then(|reported| reported.condition.as_ref());
@@ -125,11 +125,11 @@ mod tests {
     #[test]
     fn a_condition_is_written_once() {
         let mut pending = pod("p").build();
-        let unscheduled = |pod: &Pod, why: &str, is_promised| {
+        let unscheduled = |pod: &Pod, why: &str, is_nominated| {
             let explanation = SchedulingFailure {
                 pod: Arc::new(PodInfo::new(pod)),
                 why: why.into(),
-                is_promised,
+                is_nominated,
                 is_error: false,
             };
             unschedulable_status_patch(&explanation, jiff::Timestamp::UNIX_EPOCH)

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::cluster::ClusterCache;
 use crate::framework::{ClusterEvent, ClusterEventKind, Filter};
 use crate::isolate::isolate;
-use crate::placers::ProfileMap;
 use crate::pod::PodInfo;
+use crate::profile_map::ProfileMap;
 
 /// The plugin name reported when an extender rejects a pod (same as upstream).
 pub(crate) const EXTENDER: &str = "Extender";
@@ -18,14 +18,14 @@ pub(crate) type RejectingPlugins = BTreeSet<&'static str>;
 pub(crate) struct QueueingHint<'a> {
     pub change: ClusterEvent<'a>,
     /// The plugins of each pod.
-    pub placers: &'a ProfileMap,
+    pub profiles: &'a ProfileMap,
     pub cluster: &'a ClusterCache,
 }
 
 impl QueueingHint<'_> {
     /// Whether the event can affect pods rejected by these plugins.
     pub(crate) fn concerns(&self, by: &RejectingPlugins) -> bool {
-        let mut filters = self.placers.profiles().flat_map(|profile| &profile.filters);
+        let mut filters = self.profiles.iter().flat_map(|profile| &profile.filters);
         if by.is_empty() {
             self.change.kind() == ClusterEventKind::Node
         } else {
@@ -39,7 +39,7 @@ impl QueueingHint<'_> {
         if by.is_empty() || by.contains(EXTENDER) {
             return true;
         }
-        let filters = self.placers.profile_of(pod).filters.iter();
+        let filters = self.profiles.profile_of(pod).filters.iter();
         let mut rejecting = filters.filter(|filter| self.is_for(&***filter, by));
         isolate(&pod.key, || {
             rejecting.any(|filter| filter.should_requeue(pod, &self.change, self.cluster))
@@ -66,11 +66,11 @@ mod tests {
     const HOST: &str = "kubernetes.io/hostname";
 
     fn is_woken(rejected_by: &str, pod: &PodInfo, change: ClusterEvent<'_>) -> bool {
-        let placers = ProfileMap::new(vec![(
+        let profiles = ProfileMap::new(vec![(
             "default-scheduler".into(),
             NodePicker::new(SchedulingProfile::default(), 0),
         )]);
-        let filters = &placers.profile_of(pod).filters;
+        let filters = &profiles.profile_of(pod).filters;
         let name = filters
             .iter()
             .map(|filter| filter.name())
@@ -79,7 +79,7 @@ mod tests {
         assert_eq!(by.is_empty(), rejected_by.is_empty(), "{rejected_by}");
         let hint = QueueingHint {
             change,
-            placers: &placers,
+            profiles: &profiles,
             cluster: &ClusterCache::default(),
         };
         hint.concerns(&by) && hint.should_requeue(pod, &by)
@@ -373,13 +373,13 @@ mod tests {
 
     #[test]
     fn any_event_requeues_pods_rejected_by_extenders() {
-        let placers = ProfileMap::new(vec![(
+        let profiles = ProfileMap::new(vec![(
             "default-scheduler".into(),
             NodePicker::new(SchedulingProfile::default(), 0),
         )]);
         let hint = QueueingHint {
             change: ClusterEvent::CsiNode,
-            placers: &placers,
+            profiles: &profiles,
             cluster: &ClusterCache::default(),
         };
         let by = RejectingPlugins::from([EXTENDER, "TaintToleration"]);

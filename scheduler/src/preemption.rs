@@ -117,13 +117,13 @@ impl PdbCache {
 /// Finds the best preemption among `nodes`. Leaves the cluster unchanged.
 #[cfg(test)]
 pub(crate) fn find(
-    placer: &NodePicker,
+    picker: &NodePicker,
     pod: &Arc<PodInfo>,
     cluster: &mut ClusterCache,
     nodes: &[String],
     budgets: &PdbCache,
 ) -> Option<Preemption> {
-    best(candidates(placer, pod, cluster, nodes, budgets))
+    best(candidates(picker, pod, cluster, nodes, budgets))
 }
 
 /// The least disruptive candidate.
@@ -136,7 +136,7 @@ pub(crate) fn best(candidates: Vec<PreemptionCandidate>) -> Option<Preemption> {
 
 /// Finds the victims on each of `nodes` where preemption helps. Leaves the cluster unchanged.
 pub(crate) fn candidates(
-    placer: &NodePicker,
+    picker: &NodePicker,
     pod: &Arc<PodInfo>,
     cluster: &mut ClusterCache,
     nodes: &[String],
@@ -147,7 +147,7 @@ pub(crate) fn candidates(
     }
     let queries = cluster.register_queries(pod);
     let mut rehearsal = DryRun {
-        placer,
+        picker,
         pod,
         queries: &queries,
         cluster,
@@ -182,7 +182,7 @@ struct PotentialVictim {
 
 /// Simulates preemption by removing and restoring pods.
 struct DryRun<'a> {
-    placer: &'a NodePicker,
+    picker: &'a NodePicker,
     pod: &'a Arc<PodInfo>,
     queries: &'a PodQueries,
     cluster: &'a mut ClusterCache,
@@ -199,11 +199,11 @@ impl DryRun<'_> {
     }
 
     fn fits(&self, at: usize) -> bool {
-        self.placer.fits(self.cycle(), &self.cluster.nodes()[at])
+        self.picker.fits(self.cycle(), &self.cluster.nodes()[at])
     }
 
     fn has_capacity(&self, at: usize) -> bool {
-        self.placer.has_capacity(self.cycle(), &self.cluster.nodes()[at])
+        self.picker.has_capacity(self.cycle(), &self.cluster.nodes()[at])
     }
 
     fn select_victims(&mut self, node: &str) -> Option<PreemptionCandidate> {
@@ -362,8 +362,8 @@ mod tests {
                 all.place(pod(&format!("idle-{number}")).cpu("100m").info(), "a");
             }
             all.place(bother.info(), "a");
-            let placer = NodePicker::new(SchedulingProfile::default(), 0);
-            let found = find(&placer, &urgent.info(), &mut all, &["a".into()], &PdbCache::default()).expect(why);
+            let picker = NodePicker::new(SchedulingProfile::default(), 0);
+            let found = find(&picker, &urgent.info(), &mut all, &["a".into()], &PdbCache::default()).expect(why);
             let victims: Vec<_> = found.victims.iter().map(|victim| victim.key.name.as_str()).collect();
             assert_eq!(victims, ["bother"], "{why}");
             assert_eq!(all.node("a").unwrap().pods.len(), 10, "the cluster is as it was");
@@ -423,7 +423,7 @@ mod tests {
             .priority(10)
             .cpu("4")
             .spec(|spec| spec.preemption_policy = Some("Never".into()));
-        let placer = NodePicker::new(SchedulingProfile::default(), 0);
-        assert!(find(&placer, &polite.info(), &mut all, &nodes, &PdbCache::default()).is_none());
+        let picker = NodePicker::new(SchedulingProfile::default(), 0);
+        assert!(find(&picker, &polite.info(), &mut all, &nodes, &PdbCache::default()).is_none());
     }
 }

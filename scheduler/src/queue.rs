@@ -362,8 +362,8 @@ mod tests {
     use crate::cluster::ClusterCache;
     use crate::cycle::NodePicker;
     use crate::framework::ClusterEvent;
-    use crate::placers::ProfileMap;
     use crate::profile::SchedulingProfile;
+    use crate::profile_map::ProfileMap;
     use crate::testing::pod;
 
     fn queue() -> (SchedulingQueue, Instant) {
@@ -394,14 +394,14 @@ mod tests {
     #[test]
     fn rejected_pod_waits_for_relevant_event_and_backoff() {
         let (mut queue, now) = queue();
-        let placers = ProfileMap::new(vec![(
+        let profiles = ProfileMap::new(vec![(
             "default-scheduler".into(),
             NodePicker::new(SchedulingProfile::default(), 0),
         )]);
         let (cluster, other) = (ClusterCache::default(), pod("other").info());
         let hint = |change| QueueingHint {
             change,
-            placers: &placers,
+            profiles: &profiles,
             cluster: &cluster,
         };
         queue.put(pod("p").info(), now);

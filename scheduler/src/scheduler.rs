@@ -26,9 +26,9 @@ use crate::hints::QueueingHint;
 use crate::isolate::isolate;
 use crate::node::NodeInfo;
 use crate::nominees::Nominator;
-use crate::placers::ProfileMap;
 use crate::pod::PodInfo;
 use crate::preemption::{self, PdbCache, Preemption, PreemptionCandidate};
+use crate::profile_map::ProfileMap;
 use crate::queue::{QueueDepth, QueuedPod, SchedulingQueue};
 use crate::reserve::{self, PodReservation};
 use crate::verdicts;
@@ -107,9 +107,9 @@ pub enum SchedulingDecision {
         why: FitError,
         preemption: Option<Preemption>,
         /// Whether the pod is nominated to a node.
-        is_promised: bool,
+        is_nominated: bool,
         /// A claim to deallocate, because its devices keep the pod from other nodes.
-        returns: Option<Arc<ResourceClaim>>,
+        claim_to_deallocate: Option<Arc<ResourceClaim>>,
     },
 }
 
@@ -117,7 +117,7 @@ pub enum SchedulingDecision {
 pub struct Scheduler {
     cluster: ClusterCache,
     queue: SchedulingQueue,
-    placers: ProfileMap,
+    profiles: ProfileMap,
     /// Assumed pods whose binding is in flight.
     binding: HashMap<ObjectKey, QueuedPod>,
     budgets: PdbCache,
@@ -130,11 +130,11 @@ pub struct Scheduler {
 
 impl Scheduler {
     /// A scheduler for the pods that request one of these profiles.
-    pub fn new(placers: ProfileMap, queue: SchedulingQueue) -> Self {
+    pub fn new(profiles: ProfileMap, queue: SchedulingQueue) -> Self {
         Self {
             cluster: ClusterCache::default(),
             queue,
-            placers,
+            profiles,
             binding: HashMap::new(),
             budgets: PdbCache::default(),
             nominees: Nominator::default(),
@@ -248,7 +248,7 @@ impl Scheduler {
         if self.queue.has_rejected() {
             let hint = QueueingHint {
                 change,
-                placers: &self.placers,
+                profiles: &self.profiles,
                 cluster: &self.cluster,
             };
             self.queue.on_change(&hint, now);
@@ -276,7 +276,7 @@ impl Scheduler {
             return;
         }
         // The pod is assumed; wait for the outcome of its binding.
-        let pod = &self.placers.with_profile_defaults(pod);
+        let pod = &self.profiles.with_profile_defaults(pod);
         if let Some(queued) = self.binding.get_mut(key) {
             queued.pod = pod.clone();
             return;
@@ -284,7 +284,7 @@ impl Scheduler {
         if self.is_placed(pod) {
             return;
         }
-        if !self.placers.handles(pod) {
+        if !self.profiles.handles(pod) {
             self.leave_queue(key);
             return self.clear_nomination(key, now);
         }
@@ -473,13 +473,13 @@ impl Scheduler {
         let queries = self.cluster.register_queries(pod);
         let cluster = &self.cluster;
         let promised = self.nominees.node_of(&pod.key);
-        let placer = self.placers.for_pod_mut(pod);
+        let picker = self.profiles.for_pod_mut(pod);
         let cycle = CycleContext {
             pod,
             cluster,
             queries: &queries,
         };
-        let mut feasible = isolate(&pod.key, || placer.find_feasible_nodes(cycle, promised))
+        let mut feasible = isolate(&pod.key, || picker.find_feasible_nodes(cycle, promised))
             .map_err(|why| FitError::refused(cluster, why))??;
         if queries.depends_on_other_pods() && self.nominees.hide(&mut self.cluster) {
             feasible = self.confirm(pod, &queries, feasible)?;
@@ -495,9 +495,9 @@ impl Scheduler {
         found: FeasibleNodes,
     ) -> Result<FeasibleNodes, FitError> {
         let cluster = &self.cluster;
-        let placer = self.placers.for_pod(pod);
+        let picker = self.profiles.for_pod(pod);
         isolate(&pod.key, || {
-            placer.confirm(CycleContext { pod, cluster, queries }, found)
+            picker.confirm(CycleContext { pod, cluster, queries }, found)
         })
         .map_err(|why| FitError::refused(cluster, why))?
     }
@@ -513,8 +513,8 @@ impl Scheduler {
     ) -> SchedulingDecision {
         let pod = &queued.pod;
         let cluster = &self.cluster;
-        let placer = self.placers.for_pod(pod);
-        let node = placer
+        let picker = self.profiles.for_pod(pod);
+        let node = picker
             .choose_with(CycleContext { pod, cluster, queries }, feasible, added)
             .node;
         if let Some((promised, _)) = self.nominees.withdraw(&pod.key, &mut self.cluster)
@@ -522,7 +522,7 @@ impl Scheduler {
         {
             self.requeue_on(ClusterEvent::PodRemoved(pod), now);
         }
-        let profile = self.placers.profile_of(pod);
+        let profile = self.profiles.profile_of(pod);
         let reserved = reserve::reserve(&mut self.cluster, profile, pod, &node);
         self.cluster.place(pod.clone(), &node);
         self.binding.insert(pod.key.clone(), queued.clone());
@@ -568,12 +568,12 @@ impl Scheduler {
         }
         let rejected_by_devices = why.rejected_by.contains("DynamicResources");
         let pod = &queued.pod;
-        let returns = self.cluster.devices().claim_to_deallocate(pod);
+        let claim_to_deallocate = self.cluster.devices().claim_to_deallocate(pod);
         SchedulingDecision::Explain {
-            returns: returns.filter(|_| rejected_by_devices),
+            claim_to_deallocate: claim_to_deallocate.filter(|_| rejected_by_devices),
             why,
             preemption,
-            is_promised: self.nominees.node_of(&queued.pod.key).is_some(),
+            is_nominated: self.nominees.node_of(&queued.pod.key).is_some(),
             queued,
         }
     }
@@ -587,8 +587,8 @@ impl Scheduler {
 
     /// Preemption candidates; `None` if preemption is disabled or victims are already terminating.
     fn candidates(&mut self, pod: &Arc<PodInfo>, crowded: &[String]) -> Option<Vec<PreemptionCandidate>> {
-        let placer = self.placers.for_pod_mut(pod);
-        if !placer.profile().preempts {
+        let picker = self.profiles.for_pod_mut(pod);
+        if !picker.profile().preempts {
             return None;
         }
         if let Some(at) = self.nominees.node_awaiting_victims(pod, &self.cluster) {
@@ -599,13 +599,13 @@ impl Scheduler {
                 queries: &queries,
             };
             // Victims on a dead node never terminate.
-            if placer.is_resolvable(cycle, &self.cluster.nodes()[at]) {
+            if picker.is_resolvable(cycle, &self.cluster.nodes()[at]) {
                 return None;
             }
         }
         self.nominees.apply_for(pod, &mut self.cluster);
         let budgets = &self.budgets;
-        Some(preemption::candidates(placer, pod, &mut self.cluster, crowded, budgets))
+        Some(preemption::candidates(picker, pod, &mut self.cluster, crowded, budgets))
     }
 
     /// Picks the least harmful candidate and nominates the pod.
@@ -639,7 +639,7 @@ impl Scheduler {
                 return Some(format!("{key} is blocked by its scheduling gates: {gates}.\n"));
             }
             self.nominees.apply_for(&queued.pod, &mut self.cluster);
-            let profile = self.placers.profile_of(&queued.pod);
+            let profile = self.profiles.profile_of(&queued.pod);
             let tries = queued.attempts;
             let seconds = (now - queued.since).as_secs();
             let verdicts = verdicts::explain(&queued.pod, profile, &mut self.cluster, detail);

@@ -99,7 +99,7 @@ fn siblings(pod: &impl Object) -> Option<Arc<PodSelection>> {
         namespaces: vec![pod.namespace().to_owned()],
         namespace_selector: None,
         pods: PodMatcher::Controlled(owner.uid.clone()),
-        with_leaving: false,
+        includes_terminating: false,
     };
     Some(Arc::new(PodSelection::new(pattern, Some(controller_hash(&owner.uid)))))
 }
@@ -150,7 +150,7 @@ impl SpreadConstraint {
             namespaces: vec![pod.namespace().to_owned()],
             namespace_selector: None,
             pods: PodMatcher::Labelled(selector),
-            with_leaving: false,
+            includes_terminating: false,
         };
         Self::with_selection(
             constraint,

@@ -121,7 +121,7 @@ struct UnboundClaim<'a> {
     /// The node already selected for provisioning, if any.
     node: Option<&'a str>,
     /// Whether the only candidate is already assumed for this claim, on behalf of another pod.
-    is_promised: bool,
+    is_assumed: bool,
 }
 
 impl VolumeCache {
@@ -360,7 +360,7 @@ impl VolumeCache {
             class,
             candidates: self.volumes.values().filter(is_candidate).collect(),
             node: node.map(String::as_str),
-            is_promised: promised.is_some(),
+            is_assumed: promised.is_some(),
         });
         Ok(())
     }
@@ -384,7 +384,7 @@ impl VolumeCache {
             class,
             candidates,
             node: chosen,
-            is_promised,
+            is_assumed,
         } in &needs.open
         {
             let key = claim.key();
@@ -403,7 +403,7 @@ impl VolumeCache {
                     volume: volume.name().to_owned(),
                     claim: key,
                 },
-                None if !is_promised
+                None if !is_assumed
                     && can_provision(class, node)
                     && chosen.is_none_or(|chosen| chosen == node.name) =>
                 {

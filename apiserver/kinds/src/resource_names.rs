@@ -49,7 +49,7 @@ pub(crate) fn may_overcommit(name: &str) -> bool {
     is_native(name) && !is_huge_page(name)
 }
 
-fn is_whole(name: &str) -> bool {
+fn must_be_integer(name: &str) -> bool {
     COUNTED.contains(&name) || is_extended(name)
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn amount(entry: &FieldCursor<'_>, name: &str, errors: &mut ErrorList
     if amount.is_negative() {
         entry.invalid_as(errors, amount.to_string(), "must be greater than or equal to 0");
     }
-    if is_whole(name) && amount.as_milli() % 1000 != 0 {
+    if must_be_integer(name) && amount.as_milli() % 1000 != 0 {
         entry.invalid_as(errors, amount.to_string(), "must be an integer");
     }
     Some(amount)

@@ -36,7 +36,7 @@ fn usage_error(line: &Line) -> Option<String> {
         .take_while(|word| *word != "<<<")
         .map(|word| example(word).to_owned())
         .collect();
-    if line.is_whole {
+    if line.is_in_block {
         let parsed = <Invocation as clap::Parser>::try_parse_from(&words);
         return parsed.err().map(|error| error.to_string());
     }

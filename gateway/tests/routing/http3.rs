@@ -81,8 +81,8 @@ spec:
     world.service("pages", None, &[echo("pages")]);
     let forms = start_backend("127.0.0.1", |stream| {
         let text = read_until(stream, "0\r\n\r\n");
-        let is_whole = text.contains("transfer-encoding: chunked\r\n") && text.contains("the whole form");
-        let response = if is_whole { "good" } else { "half" };
+        let is_complete = text.contains("transfer-encoding: chunked\r\n") && text.contains("the whole form");
+        let response = if is_complete { "good" } else { "half" };
         write!(
             stream,
             "HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\n{response}"

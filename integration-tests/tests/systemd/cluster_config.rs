@@ -27,7 +27,7 @@ pub fn examples(page: &str) -> (Vec<String>, Vec<String>) {
     let blocks = text.split("```").filter_map(|block| block.strip_prefix("yaml\n"));
     let commands = manual::lines(Path::new(".."))
         .into_iter()
-        .filter(|line| line.is_whole && line.place.starts_with(page));
+        .filter(|line| line.is_in_block && line.place.starts_with(page));
     (
         blocks.map(String::from).collect(),
         commands.map(|line| line.text).collect(),

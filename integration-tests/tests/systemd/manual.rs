@@ -168,7 +168,7 @@ fn examples() -> Vec<Example> {
 #[test]
 fn every_page_with_commands_is_tested() {
     let mut lines = manual::lines(Path::new(".."));
-    lines.retain(|line| line.is_whole && is_run(&line.text));
+    lines.retain(|line| line.is_in_block && is_run(&line.text));
     lines.retain(|line| !begins(&line.place, &ORDER) && !begins(&line.place, TESTED_SEPARATELY));
     assert!(
         lines.is_empty(),

@@ -117,7 +117,7 @@ pub async fn run(
     };
     let mut halves = tokio::time::interval(TICK_INTERVAL / 2);
     halves.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut is_whole = false;
+    let mut is_full_tick = false;
     loop {
         let link = announcer.link.clone();
         let holders = announcer.stand_ins.holders();
@@ -130,11 +130,11 @@ pub async fn run(
                 false
             }
             _ = halves.tick() => {
-                is_whole = !is_whole;
+                is_full_tick = !is_full_tick;
                 // The tick may be waiting for an API server that has failed with the holder.
                 tokio::select! {
                     () = &mut holder_lost => true,
-                    () = announcer.half_tick(is_whole) => false,
+                    () = announcer.half_tick(is_full_tick) => false,
                 }
             }
         };
@@ -209,8 +209,8 @@ struct VipAnnouncer {
 type LeasesByName = BTreeMap<String, Lease>;
 
 impl VipAnnouncer {
-    async fn half_tick(&mut self, is_whole: bool) {
-        if is_whole || self.has_lost_holder().await {
+    async fn half_tick(&mut self, is_full_tick: bool) {
+        if is_full_tick || self.has_lost_holder().await {
             self.tick().await;
         }
     }

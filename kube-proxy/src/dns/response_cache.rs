@@ -125,8 +125,8 @@ fn parse_ttls(packet: &[u8]) -> Option<(Vec<usize>, Duration)> {
         }
         at = end;
     }
-    let is_whole = at <= packet.len() && !found.is_empty() && !says_nothing;
-    is_whole.then_some((found, Duration::from_secs(shortest.into())))
+    let is_complete = at <= packet.len() && !found.is_empty() && !says_nothing;
+    is_complete.then_some((found, Duration::from_secs(shortest.into())))
 }
 
 /// The offset after a name, which ends with an empty label or a compression pointer.

@@ -112,10 +112,10 @@ pub(super) async fn get(mut probe_url: ProbeUrl, mut headers: Vec<(String, Strin
             .as_deref()
             .filter(|_| leads)
             .and_then(|to| probe_url.resolve_redirect(to));
-        let Some((next, is_whole)) = next.filter(|(next, _)| next.host == probe_url.host) else {
+        let Some((next, is_absolute)) = next.filter(|(next, _)| next.host == probe_url.host) else {
             return Ok(response);
         };
-        if is_whole {
+        if is_absolute {
             // An absolute redirect overrides the Host header.
             headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
         }

@@ -56,9 +56,9 @@ fn container_limit(container: &Container) -> Option<i64> {
 /// container's.
 fn total_limit(pod: &Pod) -> Option<i64> {
     let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    let is_whole = containers.all(|container| container_limit(container).is_some());
+    let all_have_limits = containers.all(|container| container_limit(container).is_some());
     let limits = pod.spec.iter().flat_map(containers_in_start_order);
-    is_whole.then(|| aggregate(limits.map(|(runs, container)| (runs, container_limit(container).unwrap_or(0)))))
+    all_have_limits.then(|| aggregate(limits.map(|(runs, container)| (runs, container_limit(container).unwrap_or(0)))))
 }
 
 fn is_limited(pod: &Pod) -> bool {

@@ -227,8 +227,8 @@ async fn answer(request: Request<Incoming>, runtime: Arc<Mutex<FakeRuntime>>) ->
 fn first_host_id(users: Option<&cri::UserNamespace>) -> Option<u32> {
     let users = users?;
     let [mapping] = users.uids[..] else { return None };
-    let is_whole = users.mode == cri::NamespaceMode::Pod as i32 && users.gids == users.uids;
-    (is_whole && (mapping.container_id, mapping.length) == (0, 65536)).then_some(mapping.host_id)
+    let is_pod_mapping = users.mode == cri::NamespaceMode::Pod as i32 && users.gids == users.uids;
+    (is_pod_mapping && (mapping.container_id, mapping.length) == (0, 65536)).then_some(mapping.host_id)
 }
 
 fn sandbox_host_id(config: &cri::PodSandboxConfig) -> Option<u32> {

@@ -18,7 +18,7 @@ pub struct PodPattern {
     pub namespace_selector: Option<Selector>,
     pub pods: PodMatcher,
     /// Whether terminating pods count.
-    pub with_leaving: bool,
+    pub includes_terminating: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl PodSelection {
                 PodMatcher::Labelled(selector) => selector.to_string().hash(&mut hasher),
                 PodMatcher::Controlled(uid) => uid.hash(&mut hasher),
             }
-            pattern.with_leaving.hash(&mut hasher);
+            pattern.includes_terminating.hash(&mut hasher);
         }
         Self {
             patterns,
@@ -124,7 +124,7 @@ impl PodPattern {
         let by_labels = |selector: &Selector| selector.matches(namespaces.get(namespace).unwrap_or(&NONE));
         let is_here = self.namespaces.contains(namespace) || self.namespace_selector.as_ref().is_some_and(by_labels);
         is_here
-            && (self.with_leaving || !pod.is_terminating())
+            && (self.includes_terminating || !pod.is_terminating())
             && match &self.pods {
                 PodMatcher::Labelled(selector) => selector.matches(pod.labels()),
                 PodMatcher::Controlled(uid) => pod.controller() == Some(uid),

@@ -96,10 +96,10 @@ mod tests {
         let mut profile = SchedulingProfile::default();
         // PVC binding is not under test here.
         profile.filters.retain(|filter| filter.name() != "VolumeBinding");
-        let mut placer = NodePicker::new(profile, 0);
-        let crowded = placer.place(&second, &mut cluster).unwrap_err().crowded;
+        let mut picker = NodePicker::new(profile, 0);
+        let crowded = picker.place(&second, &mut cluster).unwrap_err().crowded;
         assert_eq!(crowded, ["b"], "where its user is");
-        let found = preemption::find(&placer, &second, &mut cluster, &crowded, &PdbCache::default());
+        let found = preemption::find(&picker, &second, &mut cluster, &crowded, &PdbCache::default());
         assert_eq!(found.unwrap().victims[0].key.name, "user");
         assert_eq!(fitting(&mut cluster), 0, "the cluster is as it was");
 

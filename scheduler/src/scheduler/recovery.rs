@@ -66,8 +66,8 @@ impl Scheduler {
             queued,
             why,
             preemption: None,
-            is_promised: false,
-            returns: None,
+            is_nominated: false,
+            claim_to_deallocate: None,
         })
     }
 

@@ -9,11 +9,11 @@ use crate::queue::BACKOFF;
 use crate::testing::{node, pod};
 
 pub(super) fn scheduler() -> (Scheduler, Instant) {
-    let placers = ProfileMap::new(vec![(
+    let profiles = ProfileMap::new(vec![(
         "default-scheduler".into(),
         NodePicker::new(SchedulingProfile::default(), 0),
     )]);
-    (Scheduler::new(placers, SchedulingQueue::new(BACKOFF)), Instant::now())
+    (Scheduler::new(profiles, SchedulingQueue::new(BACKOFF)), Instant::now())
 }
 
 fn add(name: &str, cpu: &str) -> SchedulerInput {
@@ -96,7 +96,7 @@ fn nomination_by_another_scheduler_is_respected() {
     let late = pod("late").cpu("1").info();
     scheduler.nominees.apply_for(&late, &mut scheduler.cluster);
     let outcome = scheduler
-        .placers
+        .profiles
         .for_pod_mut(&late)
         .place(&late, &mut scheduler.cluster);
     assert_eq!(

@@ -75,8 +75,8 @@ impl JobPlan {
     }
 }
 
-/// `pods` are the Job's pods in any state; `lost` are its recent failures, including deleted pods.
-pub(crate) fn plan(job: &Job, pods: &[Arc<CachedPod>], lost: &PodFailureTimes, now: Timestamp) -> JobPlan {
+/// `pods` are the Job's pods in any state; `past_failures` are its recent failures, including deleted pods.
+pub(crate) fn plan(job: &Job, pods: &[Arc<CachedPod>], past_failures: &PodFailureTimes, now: Timestamp) -> JobPlan {
     let spec = job.spec.clone().unwrap_or_default();
     let mut plan = JobPlan {
         status: job.status.clone().unwrap_or_default(),
@@ -87,7 +87,7 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<CachedPod>], lost: &PodFailureTimes, n
         plan.release = pods.iter().filter(|pod| is_tracked(pod)).cloned().collect();
         return plan;
     }
-    let seen = JobPodSummary::new(&spec, &plan.status, pods, lost);
+    let seen = JobPodSummary::new(&spec, &plan.status, pods, past_failures);
     let suspended = spec.suspend.unwrap_or(false);
     if !suspended && (plan.status.start_time.is_none() || has_condition(&plan.status, "Suspended")) {
         plan.status.start_time = Some(Time(now));
@@ -237,7 +237,7 @@ fn record_terminated_pods(plan: &mut JobPlan, spec: &JobSpec, seen: &JobPodSumma
     if is_indexed(spec) {
         plan.status.succeeded = Some(seen.done.total());
         plan.status.completed_indexes = Some(seen.done.to_string()).filter(|indexes| !indexes.is_empty());
-        plan.status.failed_indexes = spec.backoff_limit_per_index.map(|_| seen.lost.to_string());
+        plan.status.failed_indexes = spec.backoff_limit_per_index.map(|_| seen.failed_indexes.to_string());
     }
 }
 
@@ -324,12 +324,12 @@ fn failure_reason(
         }
         plan.wait = Some(deadline - ran);
     }
-    let lost = seen.lost.total();
-    if spec.max_failed_indexes.is_some_and(|limit| lost > limit) {
+    let failed = seen.failed_indexes.total();
+    if spec.max_failed_indexes.is_some_and(|limit| failed > limit) {
         let message = "Job has exceeded the specified maximal number of failed indexes";
         return Some(("MaxFailedIndexesExceeded", message.into()));
     }
-    let over = lost > 0 && lost + seen.done.total() >= spec.completions.unwrap_or(0);
+    let over = failed > 0 && failed + seen.done.total() >= spec.completions.unwrap_or(0);
     over.then(|| ("FailedIndexes", "Job has failed indexes".into()))
 }
 
@@ -555,8 +555,8 @@ impl JobController {
             return Ok(Action::Done);
         };
         let now = Timestamp::now();
-        let lost = self.losses.lock().record(&job, &pods, now);
-        let mut plan = plan(&job, &pods, &lost, now);
+        let past_failures = self.losses.lock().record(&job, &pods, now);
+        let mut plan = plan(&job, &pods, &past_failures, now);
         try_join_all(
             plan.release
                 .iter()

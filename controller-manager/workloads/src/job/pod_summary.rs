@@ -42,7 +42,7 @@ pub(crate) struct JobPodSummary {
     /// All succeeded indexes.
     pub done: IndexSet,
     /// Permanently failed indexes.
-    pub lost: IndexSet,
+    pub failed_indexes: IndexSet,
     /// The message if a pod failure fails the Job.
     pub fatal: Option<String>,
     /// The last failed pod of each index that awaits a retry.
@@ -56,7 +56,7 @@ impl JobPodSummary {
         spec: &JobSpec,
         status: &JobStatus,
         all: &[Arc<CachedPod>],
-        lost: &PodFailureTimes,
+        past_failures: &PodFailureTimes,
     ) -> JobPodSummary {
         let completions = spec.completions.unwrap_or(0);
         let read = |set: &Option<String>| IndexSet::parse(set.as_deref().unwrap_or(""), completions);
@@ -95,7 +95,7 @@ impl JobPodSummary {
                     _ => None,
                 }
             }),
-            failures: recent_failures(&others, lost),
+            failures: recent_failures(&others, past_failures),
             active,
             ..Default::default()
         };
@@ -104,9 +104,9 @@ impl JobPodSummary {
             seen.stored = read(&status.completed_indexes);
             seen.done = seen.stored.with(succeeded.iter().filter_map(&index));
             seen.succeeded = seen.done.total();
-            let lost = failed.iter().filter(|pod| fails_index(pod, spec)).filter_map(index);
+            let newly_failed = failed.iter().filter(|pod| fails_index(pod, spec)).filter_map(index);
             if spec.backoff_limit_per_index.is_some() {
-                seen.lost = read(&status.failed_indexes).with(lost);
+                seen.failed_indexes = read(&status.failed_indexes).with(newly_failed);
                 seen.find_last_failures(spec, &failed);
             }
         }
@@ -116,7 +116,7 @@ impl JobPodSummary {
     fn find_last_failures(&mut self, spec: &JobSpec, failed: &[&Arc<CachedPod>]) {
         let over = self
             .done
-            .union(&self.lost)
+            .union(&self.failed_indexes)
             .with(self.active.iter().filter_map(|pod| index_of(pod, spec)));
         for pod in failed {
             let Some(index) = index_of(pod, spec).filter(|index| !over.contains(*index)) else {
@@ -140,7 +140,7 @@ impl JobPodSummary {
     pub(crate) fn pending(&self, spec: &JobSpec, count: usize) -> Vec<i32> {
         let ending = self.terminating.iter().filter(|_| replaces_only_failed_pods(spec));
         let busy = self.active.iter().chain(ending).filter_map(|pod| index_of(pod, spec));
-        let taken = self.done.union(&self.lost).with(busy);
+        let taken = self.done.union(&self.failed_indexes).with(busy);
         taken.missing(count, spec.completions.unwrap_or(0))
     }
 
@@ -260,10 +260,10 @@ pub(crate) fn finish_time(pod: &CachedPod) -> Timestamp {
 }
 
 /// The number of failures since the last success, including deleted pods, and the time of the latest.
-fn recent_failures(pods: &[Arc<CachedPod>], lost: &PodFailureTimes) -> (i32, Option<Timestamp>) {
+fn recent_failures(pods: &[Arc<CachedPod>], past_failures: &PodFailureTimes) -> (i32, Option<Timestamp>) {
     let in_phase = |phase: &'static str| pods.iter().filter(move |pod| pods::phase(pod) == phase);
     let success = in_phase("Succeeded").map(|pod| finish_time(pod)).max();
-    let mut failures = lost.clone();
+    let mut failures = past_failures.clone();
     failures.extend(in_phase("Failed").map(|pod| (pod.uid().to_owned(), finish_time(pod))));
     failures.retain(|_, end| success.is_none_or(|success| *end > success));
     (

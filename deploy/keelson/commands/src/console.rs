@@ -195,11 +195,11 @@ impl ConsoleProxy {
         let bearer = header(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
         let protocols = header(header::SEC_WEBSOCKET_PROTOCOL).unwrap_or_default().split(',');
         let mut shown = protocols.filter_map(|protocol| protocol.trim().strip_prefix(BEARER_PROTOCOL_PREFIX));
-        let of_socket = shown
+        let websocket_token = shown
             .next()
             .and_then(|text| String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok());
         let is_known = |token: &str| bool::from(token.as_bytes().ct_eq(self.token.as_bytes()));
-        if bearer.is_some_and(is_known) || of_socket.is_some_and(|token| is_known(&token)) {
+        if bearer.is_some_and(is_known) || websocket_token.is_some_and(|token| is_known(&token)) {
             ConsoleCaller::Authenticated
         } else {
             ConsoleCaller::Anonymous

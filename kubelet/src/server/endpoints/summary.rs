@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 pub(crate) fn render(stats: &StatsSnapshot, node: &str, root: Space, detail: StatsDetail) -> Value {
     let page = SummaryBuilder {
         at: stats.at.to_string(),
-        is_whole: detail == StatsDetail::All,
+        has_all_stats: detail == StatsDetail::All,
         root,
         images: stats.images.map_or(root, |images| images.space),
     };
@@ -23,7 +23,7 @@ pub(crate) fn render(stats: &StatsSnapshot, node: &str, root: Space, detail: Sta
 
 struct SummaryBuilder {
     at: String,
-    is_whole: bool,
+    has_all_stats: bool,
     root: Space,
     images: Space,
 }
@@ -134,7 +134,7 @@ impl SummaryBuilder {
             bytes: space.total.saturating_sub(space.free),
             inodes: space.inodes.saturating_sub(space.inodes_free),
         };
-        let whole = |value: Value| if self.is_whole { value } else { Value::Null };
+        let whole = |value: Value| if self.has_all_stats { value } else { Value::Null };
         let runtime = stats.images.map_or(Value::Null, |store| {
             json!({"imageFs": self.fs_stats(store.space, store.images), "containerFs": self.fs_stats(store.space, store.layers)})
         });
@@ -178,7 +178,7 @@ impl SummaryBuilder {
             ("memory", self.memory(usage, None)),
             ("swap", self.swap(usage, None)),
         ]);
-        if !self.is_whole {
+        if !self.has_all_stats {
             return shown;
         }
         let layers: DiskUsage = pod.containers.iter().filter_map(|container| container.layer).sum();
@@ -214,7 +214,7 @@ impl SummaryBuilder {
 
     fn container(&self, pod: &PodStatsSnapshot, container: &ContainerStatsSnapshot) -> Value {
         let CgroupStats { usage, rate, .. } = &container.group;
-        let whole = |value: Option<Value>| value.filter(|_| self.is_whole).unwrap_or_default();
+        let whole = |value: Option<Value>| value.filter(|_| self.has_all_stats).unwrap_or_default();
         let logs = pod
             .on_disk
             .as_ref()

@@ -18,10 +18,10 @@ use super::{BindError, Scheduler, SchedulerInput, SchedulingDecision};
 use crate::cluster::ClusterCache;
 use crate::cycle::NodePicker;
 use crate::node::NodeInfo;
-use crate::placers::ProfileMap;
 use crate::pod::{DISRUPTION_TARGET, PREEMPTION, PodInfo};
 use crate::preemption::{self, PdbCache, Preemption};
 use crate::profile::SchedulingProfile;
+use crate::profile_map::ProfileMap;
 use crate::queue::{BACKOFF, MAX_UNSCHEDULABLE_DURATION, SchedulingQueue};
 use crate::testing::{fitting, node, pod};
 
@@ -60,11 +60,11 @@ struct Simulation {
 }
 
 fn scheduler(now: Instant) -> Scheduler {
-    let placers = ProfileMap::new(vec![(
+    let profiles = ProfileMap::new(vec![(
         "default-scheduler".into(),
         NodePicker::new(SchedulingProfile::default(), 0),
     )]);
-    let mut scheduler = Scheduler::new(placers, SchedulingQueue::new(BACKOFF));
+    let mut scheduler = Scheduler::new(profiles, SchedulingQueue::new(BACKOFF));
     for input in claims() {
         scheduler.handle_input(input, now);
     }
@@ -462,13 +462,13 @@ impl Simulation {
 
     /// Checks that no schedulable pod is still pending.
     fn check_waiting(&self, is_preemption_due: bool) {
-        let (mut counted, mut placer) = (self.counted(), NodePicker::new(SchedulingProfile::default(), 0));
+        let (mut counted, mut picker) = (self.counted(), NodePicker::new(SchedulingProfile::default(), 0));
         let waiting = self.server.infos.values();
         for pod in waiting.filter(|pod| pod.node.is_none() && pod.gates().is_empty()) {
-            match placer.place(pod, &mut counted) {
+            match picker.place(pod, &mut counted) {
                 Ok(placement) => panic!("{} waits, though {} can have it", pod.key, placement.node),
                 Err(why) if is_preemption_due => {
-                    let found = preemption::find(&placer, pod, &mut counted, &why.crowded, &PdbCache::default());
+                    let found = preemption::find(&picker, pod, &mut counted, &why.crowded, &PdbCache::default());
                     let found = found.map(|found| (found.node, found.victims.len()));
                     assert_eq!(found, None, "{} waits, though others could make room", pod.key);
                 }

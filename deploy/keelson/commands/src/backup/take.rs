@@ -195,9 +195,9 @@ fn write(path: &Path, passphrase: Option<&Passphrase>, kubeconfig: Option<&Path>
     let describe = || format!("cannot write {}", path.display());
     let mut options = File::options();
     let file = options.write(true).create(true).truncate(true).mode(0o600).open(path);
-    let is_whole = machine.is_some();
+    let has_node_files = machine.is_some();
     let mut writer = BackupWriter::new(file.with_context(describe)?, passphrase, machine)?;
-    if is_whole {
+    if has_node_files {
         files::collect(Path::new("/"), |file| writer.add_file(&file).with_context(describe))?;
     }
     let mut follower = SnapshotVerifier::default();

@@ -33,8 +33,8 @@ impl ProfileMap {
         &mut self.named[at].1
     }
 
-    pub(crate) fn profiles(&self) -> impl Iterator<Item = &SchedulingProfile> {
-        self.named.iter().map(|(_, placer)| placer.profile())
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &SchedulingProfile> {
+        self.named.iter().map(|(_, picker)| picker.profile())
     }
 
     /// Immutable variant of [`ProfileMap::for_pod_mut`].
