@@ -227,7 +227,7 @@ FULL: dict[str, Part] = {
     "upgrade": Part(
         UPGRADE,
         (
-            *("debian-host", "old-kubectl"),
+            *("debian-host", "debian-host-with-fence-agents", "old-kubectl"),
             *("release-2812775", "release-65358c8", "release-f2230b6", "release-d361a4c", "release-5f10baa"),
         ),
         ignored=True,

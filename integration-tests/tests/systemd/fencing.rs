@@ -4,11 +4,11 @@ use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cluster_apply::{self, boot_with};
+use crate::cluster_apply::{self, boot_with, two_hosts_file};
 use crate::cluster_config::{assert_fails, examples, run, wait_for};
 use crate::machine::{Machine, poll};
 use crate::packages::{MarkedBuilds, check_daemons};
-use crate::{DAEMONS, faults, traffic};
+use crate::{DAEMONS, faults, releases, traffic};
 
 pub const PAGE: &str = "docs/operate/node-failure.md";
 const APPLY: &str = "keelson apply -f cluster.yaml --write-kubeconfig $KUBECONFIG";
@@ -194,6 +194,50 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
     assert_eq!(run(&workstation, &format!("cat {}.wanted", bmc(4))).trim(), "on");
 }
 
+#[test]
+#[ignore = "needs a build of the release; make test-full PART=upgrade"]
+fn release_5f10baa_hands_over_a_fenced_node_in_both_directions() {
+    let directory = releases::stage(&testing::tool(releases::PREVIOUS_MINOR));
+    let builds = MarkedBuilds { directory };
+    let (workstation, mut hosts) = boot_with(Machine::with_fence_agents, "handover", &builds, 2);
+    workstation.write("bmc.py", include_bytes!("bmc.py"));
+    start_bmc(&workstation, 1);
+    let options = format!(
+        "{{username: keelson, password: {PASSWORD}, lanplus: '1', cipher: '3', ip: {}}}",
+        bmc(1)
+    );
+    let fencing =
+        format!("fastFailover: true\nfencing: {{agent: fence_ipmilan, nodes: {{two: {{options: {options}}}}}}}\n");
+    workstation.write(
+        "cluster.yaml",
+        (two_hosts_file("worker") + SETTINGS + &fencing).as_bytes(),
+    );
+    run(&workstation, &format!("/keelson/old/{APPLY} --release /keelson/old"));
+
+    for (arguments, version) in [("/keelson/new", "new"), ("--back", "old")] {
+        eprintln!("--- a node is fenced, and returns under the {version} version");
+        wait_for_heartbeat(&workstation, "two");
+        run(
+            &workstation,
+            "kubectl delete --raw /api/v1/namespaces/default/events; ip link set port1 down",
+        );
+        obey(&workstation, 1, "off", || hosts[1].switch_off());
+        let taints = "kubectl get node two -o jsonpath={.spec.taints}";
+        wait_for(&workstation, taints, "out-of-service");
+        run(&hosts[0], &format!("/keelson/new/keelson upgrade {arguments}"));
+        releases::check(&hosts[0], "kube-controller-manager", version);
+        let agent = "/proc/$(systemctl show --value -p MainPID keelson-config)/exe";
+        wait_for(
+            &hosts[0],
+            &format!("cmp {agent} /keelson/{version}/keelson && echo same"),
+            "same",
+        );
+        wait_for(&hosts[0], "! keelson status", "two: ");
+        assert!(run(&workstation, taints).contains("out-of-service"));
+        host_returns_to_service(&workstation, &mut hosts, 1, "two");
+    }
+}
+
 /// The fallback for earlier API servers would otherwise hide a mistake in the role.
 fn credential_fallbacks(hosts: &[Machine]) -> String {
     let lines = "journalctl -o cat -u keelson-config | grep 'fencing uses the administrator' || true";
@@ -351,7 +395,7 @@ fn unplugged_node_is_fenced_and_returns(workstation: &Machine, hosts: &mut [Mach
     wait_for_pod(workstation, "db", "worker-2");
     wait_for_pod(workstation, "patient", "worker-2");
 
-    host_returns_to_service(workstation, hosts, 3);
+    host_returns_to_service(workstation, hosts, 3, "worker-1");
 
     eprintln!("--- with a working BMC");
     run(workstation, "ip link set port4 down");
@@ -359,11 +403,10 @@ fn unplugged_node_is_fenced_and_returns(workstation: &Machine, hosts: &mut [Mach
     obey(workstation, 4, "off", || hosts[4].switch_off());
     wait_for_pod(workstation, "db", "worker-1");
     eprintln!("the StatefulSet's pod moved after {:.1?}", unplugged.elapsed());
-    host_returns_to_service(workstation, hosts, 4);
+    host_returns_to_service(workstation, hosts, 4, "worker-2");
 }
 
-fn host_returns_to_service(workstation: &Machine, hosts: &mut [Machine], index: usize) {
-    let name = format!("worker-{}", index - 2);
+fn host_returns_to_service(workstation: &Machine, hosts: &mut [Machine], index: usize, name: &str) {
     eprintln!("--- {name} is powered on, and returns to service");
     obey(workstation, index, "on", || hosts[index].power_on());
     workstation.connect_port(index, &hosts[index], &format!("10.0.0.{}", index + 1));
@@ -371,5 +414,5 @@ fn host_returns_to_service(workstation: &Machine, hosts: &mut [Machine], index: 
     wait_for(workstation, &format!("kubectl describe node {name}"), "NodeUnfenced");
     let taints = format!("kubectl get node {name} -o jsonpath='taints={{.spec.taints}}.'");
     wait_for(workstation, &taints, "taints=.");
-    wait_for(&hosts[0], "keelson status", &name);
+    wait_for(&hosts[0], "keelson status", name);
 }
