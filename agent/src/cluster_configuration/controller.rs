@@ -47,9 +47,7 @@ pub(crate) fn start(context: &Context) {
     let objects = context.client.custom::<ClusterConfigurationSpec>().informer(&all);
     let unapplied = register_gauge(context).expect("the metric is valid and registered once");
     let objects = objects.best_effort().on_event(move |event| {
-        let state = event.object().status.state();
-        let is_stuck = matches!(state, Some((State::Waiting | State::Invalid | State::Failed, _)));
-        unapplied.set(is_stuck.into());
+        unapplied.set((!matches!(event, Event::Deleted(_)) && plan::is_stuck(event.object())).into());
         // Not for a new status, so that agents that disagree do not keep each other busy.
         let identity = |object: &ClusterConfiguration| (object.metadata.uid.clone(), object.metadata.generation);
         if !matches!(event, Event::Updated { old, .. } if identity(old) == identity(event.object())) {
@@ -87,7 +85,7 @@ pub(crate) fn start(context: &Context) {
 fn register_gauge(context: &Context) -> prometheus::Result<IntGauge> {
     let gauge = IntGauge::new(
         "keelson_cluster_configuration_unapplied",
-        "1 if the ClusterConfiguration's spec is invalid, has failed, or waits for something.",
+        "1 if the ClusterConfiguration's spec is invalid, has failed, waits for something, or was not read yet.",
     )?;
     context.registry.register(Box::new(gauge.clone())).map(|()| gauge)
 }

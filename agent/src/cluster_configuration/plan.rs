@@ -40,6 +40,12 @@ pub(super) fn export_mark(generation: i64, spec: &ClusterConfigurationSpec, revi
     format!("{generation}/{:.16}/{revision}", digest(spec.to_string().as_bytes()))
 }
 
+/// Whether the spec is neither applied nor being rolled out.
+pub(super) fn is_stuck(object: &ClusterConfiguration) -> bool {
+    object.status.observed_generation != object.metadata.generation
+        || !matches!(object.status.state(), Some((State::Applied | State::Progressing, _)))
+}
+
 pub(super) fn decide(observed: &Observed<'_>) -> Decision {
     let Observed { object, revision, .. } = *observed;
     let status = &object.status;
@@ -169,6 +175,20 @@ mod tests {
         ] {
             let found = decision(&object(2, Some(observed), ""), phase, revision, has_next);
             assert_eq!(found, expected, "{observed:?} {phase:?} {revision} {has_next}");
+        }
+    }
+
+    #[test]
+    fn spec_is_stuck_unless_its_own_generation_is_applied_or_rolled_out() {
+        for (observed, expected) in [
+            (Some((2, "old", "Applied")), false),
+            (Some((2, "old", "Progressing")), false),
+            (Some((2, "old", "Invalid")), true),
+            (Some((2, "old", "Waiting")), true),
+            (Some((1, "old", "Applied")), true),
+            (None, true),
+        ] {
+            assert_eq!(is_stuck(&object(2, observed, "")), expected, "{observed:?}");
         }
     }
 
