@@ -34,8 +34,8 @@ use crate::network::{self, NetlinkClient, NetworkError};
 const NAMESPACE: &str = "kube-public";
 const ADDRESS_LEASE_PREFIX: &str = "address-";
 const NODE_LEASE_PREFIX: &str = "node-";
-/// Annotation on a kube-proxy's Lease: the node's addresses for which it has no interface in the subnet, separated by
-/// commas.
+/// Annotation on the Lease `node-NAME` in `kube-public`: the addresses for which that node has no interface in the
+/// subnet, separated by commas.
 const OFF_LINK_ANNOTATION: &str = "keelson.dev/off-link-addresses";
 /// Namespace and name of the ConfigMap with the cluster's virtual IPs.
 const SETTINGS_CONFIG_MAP: (&str, &str) = ("kube-system", "load-balancing");

@@ -14,7 +14,7 @@ pub const NAME: &str = "cluster";
 pub const READY: &str = "Ready";
 /// Annotation on the ClusterConfiguration: which revision an agent has written into which generation's spec.
 pub const EXPORTED_ANNOTATION: &str = "keelson.dev/exported";
-/// Annotation on the ClusterConfiguration: who has run `keelson config apply`, and with which options.
+/// Annotation on the ClusterConfiguration: who has run `keelson config apply` or `rollback`, with which options.
 ///
 /// A [`Request`], as JSON.
 pub const REQUEST_ANNOTATION: &str = "keelson.dev/request";

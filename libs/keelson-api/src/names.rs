@@ -41,8 +41,8 @@ pub const SERVERS_EXTENSION: &str = "keelson.dev/servers";
 
 // Annotations of `kube-system`.
 
-/// Annotation that you set on the namespace `kube-system`: enforces the authorization of a ResourceClaim's status. New
-/// clusters have it.
+/// Annotation that you set on the namespace `kube-system`: with any value, enforces the authorization of a
+/// ResourceClaim's status. New clusters have it.
 pub const ENFORCE_DRA_AUTHORIZATION: &str = "keelson.dev/enforce-dra-authorization";
 /// Annotation on the namespace `kube-system`: `false` if kube-proxy does not implement Services.
 pub const SERVICE_PROXY_ANNOTATION: &str = "keelson.dev/service-proxy";
@@ -52,7 +52,8 @@ pub const SERVICE_PROXY_ANNOTATION: &str = "keelson.dev/service-proxy";
 /// Annotation on a Service: its addresses come from the cluster's own pool. Other addresses are announced by whatever
 /// assigned them.
 pub const POOL_ANNOTATION: &str = "keelson.dev/load-balancer-pool";
-/// Label on a Lease: it is the heartbeat of a gateway.
+/// Label on a Lease: it is the heartbeat of a gateway. The same name is the controller of Keelson's IngressClass and
+/// GatewayClass.
 pub const GATEWAY_LEASE_LABEL: &str = "keelson.dev/gateway";
 /// Annotation on a Service: the Gateway whose address it provides.
 pub const GATEWAY_ANNOTATION: &str = "gateway.keelson.dev/gateway";
@@ -66,7 +67,7 @@ pub const ACME_SERVER_ANNOTATION: &str = "gateway.keelson.dev/acme-server";
 
 /// The built-in provisioner's name in a StorageClass.
 pub const LOCAL_PROVISIONER: &str = "keelson.dev/node-folder";
-/// Label on a PersistentVolume: its node, by which the kubelet finds it.
+/// Label on a PersistentVolume: the node of a local volume, or the node that deletes an NFS volume.
 pub const VOLUME_NODE_LABEL: &str = "keelson.dev/node";
 /// Label on a PersistentVolume: the namespace that requested the copy.
 pub const VOLUME_NAMESPACE_LABEL: &str = "keelson.dev/namespace";

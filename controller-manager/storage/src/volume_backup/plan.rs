@@ -12,8 +12,8 @@ use local_volumes::restore::RestoreRequest;
 use volume_backup::RepositoryPath;
 use volume_backup::secrets::{NodeCredentials, Settings};
 
-/// Annotation that you set on a PersistentVolumeClaim or a namespace: `false` excludes volumes from backups. The
-/// claim's value wins.
+/// Annotation that you set on a PersistentVolumeClaim or a namespace: `false` excludes volumes from backups, and `true`
+/// includes generic ephemeral ones. The claim's value wins.
 const OPT_OUT_ANNOTATION: &str = "keelson.dev/backup";
 /// Keeps a node's Secret below the size limit, so that one tenant's claims cannot stop the backups of the others.
 const MAX_PASSWORDS_PER_NODE: usize = 5000;
