@@ -36,6 +36,7 @@ impl Operation for VolumeMoveSpec {
     ) -> client::Result<Plan<VolumeMoveStatus>> {
         let mut objects = ClusterObjects {
             volumes: caches.persistent_volumes.list(),
+            nodes: caches.nodes.list(),
             ..ClusterObjects::default()
         };
         if !has_started(&object.status, &objects) {
@@ -45,7 +46,6 @@ impl Operation for VolumeMoveSpec {
             pods.extend(caches.pods.by_index(NAMESPACE, &namespace));
             pods.retain(|pod| !is_terminated(pod));
             objects.pods = pods.iter().map(|pod| pod.to_pod()).collect();
-            objects.nodes = caches.nodes.list();
             objects.budgets = caches.budgets.by_index(NAMESPACE, &namespace);
         }
         let tasks = remaining_tasks(&object.status, &objects, client).await?;
@@ -231,6 +231,14 @@ fn total_progress(reports: &[MoveStatus]) -> Option<Progress> {
 fn finish(spec: &VolumeMoveSpec, objects: &ClusterObjects, tasks: &[Task], status: &mut VolumeMoveStatus) -> State {
     let source = &status.source_node_name;
     let target = &spec.node_name;
+    let stranded = claims_on(target, objects, status);
+    if objects.node(target).is_none() && !stranded.is_empty() {
+        let message = format!(
+            "node {target} was removed with the volume of {}; its earlier data may still be in the volume directory of {source}, and be the only copy: look there before you remove {source} or delete the claim",
+            stranded.join(", ")
+        );
+        return State::Failed("TargetRemoved", message);
+    }
     if status.step != Some(MoveStep::RemovingSource)
         && let Some(cause) = cause_of_cancellation(target, objects, status)
     {
@@ -243,7 +251,11 @@ fn finish(spec: &VolumeMoveSpec, objects: &ClusterObjects, tasks: &[Task], statu
     status.step = Some(MoveStep::RemovingSource);
     let removes_source = |task: &&Task| task.spec.r#type == VolumeTaskType::RemoveSource && !task.is_complete;
     let Some(task) = tasks.iter().find(removes_source) else {
-        return State::Succeeded(format!("moved to {target}"));
+        let note = match status.volumes.iter().all(|moved| moved.set_aside_path.is_empty()) {
+            true => "",
+            false => ", which had other data of the volume and keeps it in status.volumes[].setAsidePath",
+        };
+        return State::Succeeded(format!("moved to {target}{note}"));
     };
     match &task.report.error {
         Some(error) => State::Blocked("Waiting", printable(error)),
@@ -252,6 +264,12 @@ fn finish(spec: &VolumeMoveSpec, objects: &ClusterObjects, tasks: &[Task], statu
             State::Running("RemovingSource", message, None)
         }
     }
+}
+
+fn claims_on<'a>(node: &str, objects: &ClusterObjects, status: &'a VolumeMoveStatus) -> Vec<&'a str> {
+    let is_there = |moved: &&MovedVolume| objects.volume(&moved.volume_name).and_then(node_of) == Some(node);
+    let volumes = status.volumes.iter().filter(is_there);
+    volumes.map(|moved| &*moved.claim_name).collect()
 }
 
 /// `None` if all volumes are on the target.
@@ -377,6 +395,30 @@ mod tests {
             let plan = super::plan(&object, &objects, &[task], creation_time(&object));
             assert_eq!(plan.state.reason(), reason);
             assert_eq!(plan.status.volumes[0].set_aside_path, "/old");
+            if let State::Succeeded(message) = plan.state {
+                assert!(message.contains("setAsidePath"), "{message}");
+            }
+        }
+    }
+
+    #[test]
+    fn move_fails_if_its_target_is_removed_with_a_volume() {
+        for (step, location, reason, text) in [
+            ("Switching", "n1", "Aborted", "the data stays on n1"),
+            (
+                "Switching",
+                "n2",
+                "TargetRemoved",
+                "n2 was removed with the volume of data",
+            ),
+            ("RemovingSource", "n2", "TargetRemoved", "volume directory of n1"),
+        ] {
+            let mut objects = cluster(&[json!({"metadata": {"labels": {local_volumes::NODE_LABEL: location}}})]);
+            objects.nodes.truncate(1);
+            let state = plan(&move_to_n2(Some(step), false), &objects).state;
+            let is_expected =
+                matches!(&state, State::Failed(found, message) if *found == reason && message.contains(text));
+            assert!(is_expected, "{step} {location}: {state:?}");
         }
     }
 }

@@ -102,6 +102,14 @@ impl ObservedMove<'_> {
         self.nodes.iter().find(|node| node.name() == name).map(Arc::as_ref)
     }
 
+    /// The data that a move has left on its source may then be the only copy, or newer than any backup.
+    fn may_be_lost(&self, volume: &str) -> bool {
+        self.volume(volume).is_some_and(|volume| {
+            node_of(volume).is_some_and(|node| self.node(node).is_none())
+                || RestoreRequest::pending(volume.annotations()).is_some()
+        })
+    }
+
     fn advance(&self, members: &[Member<'_>]) -> Vec<MoveChange> {
         let Some(first) = members.first() else {
             return Vec::new();
@@ -361,8 +369,7 @@ impl ObservedMove<'_> {
     }
 
     fn order_to_remove_source(&self, member: &Member<'_>) -> Option<MoveChange> {
-        // Without its target, the source may be the only copy.
-        if self.task(member, "out").is_some() || self.node(&member.request.target).is_none() {
+        if self.task(member, "out").is_some() || self.may_be_lost(member.volume.name()) {
             return None;
         }
         let source = self.node(&member.request.source)?;
@@ -386,6 +393,9 @@ impl ObservedMove<'_> {
         let Some(node) = self.node(&task.spec.node_name).filter(|_| !task.is_complete) else {
             return vec![MoveChange::DeleteTask(task.clone())];
         };
+        if task.spec.r#type == VolumeTaskType::RemoveSource && self.may_be_lost(&task.spec.volume_name) {
+            return vec![MoveChange::DeleteTask(task.clone())];
+        }
         let is_needed = members
             .iter()
             .any(|member| member.volume.name() == task.spec.volume_name);

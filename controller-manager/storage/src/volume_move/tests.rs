@@ -347,6 +347,41 @@ fn move_is_cancelled_when_it_cannot_finish() {
 }
 
 #[test]
+fn source_is_kept_once_the_target_is_removed() {
+    // The removal is ordered only when both volumes are installed, and waits while the source is down.
+    for (installed, locations) in [(&VOLUMES[..1], ["n2", "n1"]), (&VOLUMES[..], ["n2", "n2"])] {
+        for is_rolled_back in [false, true] {
+            let mut model = Model::switched();
+            if is_rolled_back {
+                model.roll_back(0);
+            }
+            model.report(installed, MoveState::Installed);
+            model.settle();
+            assert_eq!(model.task("move-m1-0-out").is_some(), installed == VOLUMES);
+            model.nodes.truncate(1);
+            model.settle();
+            assert_eq!(model.locations(), locations);
+            assert_eq!(model.tasks, [], "{installed:?} {is_rolled_back}");
+        }
+    }
+}
+
+#[test]
+fn source_is_kept_if_the_volume_is_restored_from_a_backup() {
+    let mut model = Model::switched();
+    model.report(&VOLUMES, MoveState::Installed);
+    model.settle();
+    let restore = json!({"id": "r", "repository": "a", "snapshot": "b", "takenAt": "2020-01-01T00:00:00Z", "bytes": 1});
+    model.patch(
+        "pvc-a",
+        &json!({"metadata": {"annotations": {"keelson.dev/restore": restore.to_string()}}}),
+    );
+    model.settle();
+    let removals = ["move-m1-0-out", "move-m1-1-out"].map(|name| model.task(name).is_some());
+    assert_eq!(removals, [false, true]);
+}
+
+#[test]
 fn pods_keep_running_while_something_delays_the_move() {
     let cases: [(fn(&mut Model), &str); 3] = [
         (|model| model.nodes[1] = node("n2", "False"), "n2 is not ready"),

@@ -139,9 +139,12 @@ pub(super) async fn cancel(api: &ApiClient, mut followed: VolumeMove) -> Result<
     let summary = &followed.object.status.summary;
     let is_cancelled = matches!(summary.phase, Some(Phase::Canceled | Phase::Failed));
     ensure!(is_cancelled, "{}", summary.message);
-    match &*followed.object.status.source_node_name {
-        "" => output::line(&summary.message),
-        source => output::line(format_args!("cancelled; the data stays on {source}")),
+    let source = &followed.object.status.source_node_name;
+    // After a failure, a volume can be on the target.
+    if source.is_empty() || summary.phase == Some(Phase::Failed) {
+        output::line(&summary.message);
+    } else {
+        output::line(format_args!("cancelled; the data stays on {source}"));
     }
     Ok(())
 }
