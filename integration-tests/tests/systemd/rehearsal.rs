@@ -41,6 +41,10 @@ items:
     - metadata: {name: data}
       spec: {storageClassName: own-path, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ";
+/// Only the backup has this object, which no agent has started.
+const REBOOT: &str = "---
+{apiVersion: keelson.dev/v1, kind: NodeOperation, metadata: {name: pending},
+  spec: {type: Reboot, reboot: {nodes: [one], allowDowntime: true}}}";
 /// Only the live cluster has this object, which is created after the backup.
 const POLL_LIVE_CLUSTER: &str = "systemd-run --unit=client -E PATH bash -c 'while sleep 1; do
     kubectl --kubeconfig /root/admin.kubeconfig --server https://10.0.0.100:6443 get configmap live -o name
@@ -97,9 +101,13 @@ fn rehearsal_reads_a_volume_and_leaves_the_live_cluster_alone() {
         "kubectl exec app-0 -- sh -c 'echo precious | tee /data/file'",
         "precious",
     );
+    one.write("reboot.yaml", REBOOT.as_bytes());
     run(
         one,
-        "keelson volume backup default/data-app-0; keelson backup; kubectl create configmap live",
+        "keelson volume backup default/data-app-0
+        systemctl stop keelson-config; kubectl create --validate=false -f reboot.yaml
+        keelson backup
+        kubectl delete -f reboot.yaml; systemctl start keelson-config; kubectl create configmap live",
     );
     let bucket = run(&workstation, BUCKET_STATE);
     run(&workstation, POLL_LIVE_CLUSTER);
@@ -134,6 +142,8 @@ fn rehearsal_reads_a_volume_and_leaves_the_live_cluster_alone() {
     }
     run(&spare, rehearse);
     run(&spare, list_pods);
+    let operations = run(&spare, &format!("{IN_COPY} kubectl get nodeoperations -o name"));
+    assert!(!operations.contains("pending"), "{operations}");
     assert_eq!(
         run(&spare, &format!("{IN_COPY} kubectl get nodes -o name")),
         "node/one\n"
@@ -156,6 +166,8 @@ fn rehearsal_reads_a_volume_and_leaves_the_live_cluster_alone() {
         &spare,
         "keelson volume backup default/data-app-0; systemctl start keelson-backup",
     );
+    // The unit that prunes backups would run outside the namespace.
+    run(&spare, "test ! -e /var/lib/keelson/volume-maintenance");
     wait_for(&spare, "keelson status", "rehearsal: this host has a copy");
     assert_fails(&spare, &restore, "end the rehearsal");
     for command in [

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use keelson_api::cluster_configuration::{self, ClusterConfigurationSpec};
+use keelson_api::node_operation::NodeOperationSpec;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_store::{Revision, StoredConfig};
 use keelson_host::cluster::{config_objects, nodes, volume_backups};
@@ -23,7 +24,7 @@ use volume_backup::Destination;
 
 use super::volume_download::{self, VolumeSource};
 use super::{configured, record};
-use crate::{reset, setup};
+use crate::{operation, reset, setup};
 
 #[derive(clap::Args)]
 pub(super) struct RehearsalArguments {
@@ -80,6 +81,7 @@ pub(super) fn start(
     let _agent = bootstrap::permit_during(|| setup::install_bundle(&bundle, false))?;
 
     let api = node_list.api()?;
+    block_on(delete_unfinished_operations(&api))??;
     let (stored, original) = block_on(read_config(&api))??;
     let copy = config_of_copy(&original, &bundle.machine);
     block_on(rehearsal_volumes::claim_directories(&api, name))??;
@@ -102,6 +104,14 @@ pub(super) fn start(
 to delete it, run `keelson reset` on this host",
         rehearsal::ENTER_COMMAND
     ));
+    Ok(())
+}
+
+/// They are meant for the live cluster's hosts. A recent one would be resumed, and could reboot the spare host.
+async fn delete_unfinished_operations(api: &ApiClient) -> Result<()> {
+    for unfinished in operation::list(api).await?.iter().filter(|it| !it.status.has_ended()) {
+        api.delete_custom::<NodeOperationSpec>("", unfinished.name()).await?;
+    }
     Ok(())
 }
 
