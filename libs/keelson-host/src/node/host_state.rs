@@ -124,6 +124,11 @@ impl HostState {
             "/var/lib/kube-apiserver holds the data of a cluster whose keys are missing; restore /etc/kubernetes/pki from a backup, or, to create a new cluster, move that data away with `keelson member set-aside`"
         );
         if !self.has_authority {
+            let is_control_plane = self.machine.as_ref().is_some_and(|machine| machine.raft_id.is_some());
+            ensure!(
+                !is_control_plane || self.servers.is_empty(),
+                self.not_control_plane_message()
+            );
             if let (Some(machine), Some(server)) = (&self.machine, self.servers.first()) {
                 bail!(
                     "this host is already {}, a worker node of the cluster at {}; to change its address, run `keelson join` again; only to take it out of that cluster, run `keelson reset`",
@@ -279,6 +284,7 @@ mod tests {
                 "one",
                 "a worker node of the cluster at 10.0.0.9; to change its address",
             ),
+            (&[&worker[..], &env(LATER)].concat(), "one", "ca.key is missing"),
             (&[DATA], "one", "keys are missing"),
             (&[KEYS[0], DATA], "one", "keys are missing"),
         ] {
