@@ -141,14 +141,21 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     let is_password = |value: &&mut Value| value["path"].as_str().unwrap().ends_with("/password");
     values.iter_mut().find(is_password).unwrap()["secretKeyRef"] = reference;
     patch(one, &json!({"secretValues": values}).to_string());
-    wait_for(one, &format!("{} | grep -c 'sha256: ' || true", commands[0]), "0");
+    let digests = format!(
+        "{} | awk '/sha256: / {{ n++ }} END {{ print \"digests:\", n + 0 }}'",
+        commands[0]
+    );
+    wait_for(one, &digests, "digests: 0");
     wait_for_state(one, "Applied");
     patch(one, r#"{"kubelet": {"maxPods": 152}}"#);
     assert!(run(&workstation, &remote("rollback")).contains("discarded"));
     wait_for_state(one, "Applied");
     let kept = run(one, "keelson config get");
     assert!(kept.contains("maxPods: 150") && kept.contains("third-secret"), "{kept}");
-    patch(one, r#"{"backup": {"keep": 3, "folder": "/root/backups"}}"#);
+    patch(one, r#"{"backup": {"keep": 3}}"#);
+    wait_for(one, "ls /var/backups/keelson", "keelson");
+    wait_for_state(one, "Applied");
+    patch(one, r#"{"backup": {"folder": "/root/backups"}}"#);
     wait_for(one, "ls /root/backups", "keelson");
     assert!(run(&workstation, &remote("diff -f cluster.yaml")).contains("- backup\n"));
     assert_fails(&workstation, &remote("get"), "only control plane nodes can decrypt");

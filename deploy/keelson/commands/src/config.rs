@@ -10,7 +10,7 @@ use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_sealed::LostPart;
 use keelson_host::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
-use keelson_host::cluster::lease::RolloutLease;
+use keelson_host::cluster::lease::{LeaseHeld, RolloutLease};
 use keelson_host::cluster::workloads::WorkloadsFlag;
 use keelson_host::cluster::{config_objects, config_staging, nodes, volume_backups};
 use keelson_host::config::file::{self, ConfigFile};
@@ -158,9 +158,7 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
             keelson_core::fleet::remote::stay_until_released(|| lease.check())?;
         }
         ConfigCommand::Summary(FileArgument { file }) => {
-            // `keelson apply` may have waited for a change after which a renewal restarts the only API server.
-            let cluster = Cluster::read(node_list()?.api()?.waiting_for_restarts(), true)?;
-            output::line(serde_json::to_string(&cluster.summary(file)?)?)
+            output::line(serde_json::to_string(&Cluster::open()?.summary(file)?)?)
         }
     }
     Ok(())
@@ -306,7 +304,8 @@ pub(crate) fn local_revision() -> Result<Revision> {
 
 impl Cluster {
     fn open() -> Result<Self> {
-        Self::read(node_list()?.api()?, true)
+        // A renewal of certificates may be restarting the only API server.
+        Self::read(node_list()?.api()?.waiting_for_restarts(), true)
     }
 
     fn open_with(access: &KubeconfigFlags) -> Result<Self> {
@@ -512,8 +511,12 @@ impl Cluster {
         let has_new_address = new.api.virtual_address != self.stored.current.config.api.virtual_address;
         // A renewal that has waited for the rollout would restart the API server under these steps. If a longer
         // operation has the Lease, they are tried anyway.
-        let _lease = (has_new_backup || has_new_manifests || has_new_address)
-            .then(|| RolloutLease::acquire_within(&self.api, command, RENEWAL_WAIT).ok());
+        let _lease = match (has_new_backup || has_new_manifests || has_new_address)
+            .then(|| RolloutLease::acquire_within(&self.api, command, RENEWAL_WAIT))
+        {
+            Some(Err(error)) if error.is::<LeaseHeld>() => None,
+            lease => lease.transpose()?,
+        };
         block_on(config_resource::wait_for_export(&self.api))?;
         if has_new_address {
             // The agents do the same, but this node's admin kubeconfig should work when the command returns.
