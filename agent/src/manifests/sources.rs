@@ -1,6 +1,6 @@
 //! Where an object is defined: in the cluster configuration, or in the folders of some nodes. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -41,7 +41,9 @@ pub(super) fn compare(live: &Value, definition: &Value, node: &str, other_nodes:
         .as_str()
         .unwrap_or_default();
     let mut digests = BTreeMap::from_iter(recorded.split(',').filter_map(|entry| entry.split_once('=')));
-    digests.retain(|name, _| *name == node || other_nodes.split(',').any(|other| other == *name));
+    // Whoever may edit the object can make both lists long.
+    let nodes = BTreeSet::from_iter(other_nodes.split(',').chain([node]));
+    digests.retain(|name, _| nodes.contains(name));
     let is_unchanged = digests.insert(node, &own) == Some(&own);
     let differing = Vec::from_iter(
         digests

@@ -53,26 +53,12 @@ fn every_field_grows_or_has_a_reason() {
     assert!(unused.is_empty(), "remove from coverage.yaml: {unused:?}");
 }
 
-/// Adds the string constants under `keelson.dev/`.
-fn find_names(path: &Path, names: &mut BTreeSet<String>) {
-    if path.is_dir() && !path.ends_with("tests") {
-        for entry in path.read_dir().unwrap() {
-            find_names(&entry.unwrap().path(), names);
-        }
-    } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {
-        let source = std::fs::read_to_string(path).unwrap();
-        let constants = source.lines().filter(|line| line.contains("const "));
-        let strings = constants.flat_map(|line| line.split('"').skip(1).step_by(2));
-        names.extend(strings.filter(|text| text.contains("keelson.dev/")).map(str::to_owned));
-    }
-}
-
 #[test]
 fn every_annotation_grows_or_has_a_reason() {
-    let mut names = BTreeSet::new();
-    for directory in "apiserver controller-manager gateway kube-proxy kubelet libs scheduler".split(' ') {
-        find_names(&workspace().join(directory), &mut names);
-    }
+    // Generated from the constants of all programs.
+    let reference = std::fs::read_to_string(workspace().join("docs/reference/labels-and-annotations.md")).unwrap();
+    let rows = reference.lines().filter_map(|line| line.strip_prefix("| `"));
+    let names = BTreeSet::from_iter(rows.filter_map(|row| Some(row.split_once("` | Annotation |")?.0.to_owned())));
     let different = &names ^ &explained("annotations");
     assert!(
         different.is_empty(),

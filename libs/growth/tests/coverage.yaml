@@ -100,9 +100,9 @@ annotations:
   - gateway.keelson.dev/acme-server
   - gateway.keelson.dev/gateway
   - gateway.keelson.dev/proxy-protocol
-  - gateway.keelson.dev/undecodable
   - keelson.dev/backup
   - keelson.dev/load-balancer-pool
+  - keelson.dev/prune
   - keelson.dev/recycled-claim
   Only its first 100 items are compared: [keelson.dev/acknowledged]
   Each item causes one removal from a map:
@@ -118,7 +118,6 @@ annotations:
   - keelson.dev/bundle-version
   - keelson.dev/command
   - keelson.dev/config
-  - keelson.dev/config-values
   - keelson.dev/copied-at
   - keelson.dev/copies-volumes
   - keelson.dev/copy-error
@@ -126,10 +125,10 @@ annotations:
   - keelson.dev/copy-source-claim
   - keelson.dev/discard
   - keelson.dev/enforce-dra-authorization
+  - keelson.dev/expires
   - keelson.dev/exported
   - keelson.dev/gateway-class
   - keelson.dev/ingress-class
-  - keelson.dev/joins-as
   - keelson.dev/move
   - keelson.dev/nfs-directory-mode
   - keelson.dev/move-order
@@ -155,24 +154,6 @@ annotations:
   - keelson.dev/volumes
   - keelson.dev/wireguard-public-key
   - node.keelson.dev/shutdown
-  Not an annotation:
-  - apiserver.config.keelson.dev/v1
-  - config.keelson.dev/v1
-  - keelson.dev/VolumeCreated
-  - keelson.dev/config-part
-  - keelson.dev/gateway
-  - keelson.dev/gateway=true
-  - keelson.dev/kube-proxy
-  - keelson.dev/labeled
-  - keelson.dev/load-balancer
-  - keelson.dev/namespace
-  - keelson.dev/nfs
-  - keelson.dev/node
-  - keelson.dev/node-folder
-  - keelson.dev/nodeportrange//current
-  - keelson.dev/nodeports//
-  - keelson.dev/pause:1
-  - keelson.dev/servers
-  - keelson.dev/snapshot-protection
-  - keelson.dev/volume-backup
-  - node.keelson.dev/lost
+  Split at commas, and only by the service that applies an administrator's manifests:
+  - keelson.dev/manifest-digests
+  - keelson.dev/manifest-nodes
