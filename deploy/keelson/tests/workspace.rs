@@ -237,7 +237,7 @@ fn no_dependency_is_dead() {
                 .as_str()
                 .unwrap_or_else(|| name(dependency))
                 .replace('-', "_");
-            let is_named = source.contains(&format!("{named}::")) || source.contains(&format!("use {named}"));
+            let is_named = names_crate(&source, &named);
             // A package enables its own features for its tests by depending on itself.
             if !is_named && !UNNAMED.contains(&named.as_str()) && name(dependency) != name(package) {
                 dead.push(format!("{}: {named}", name(package)));
@@ -245,6 +245,16 @@ fn no_dependency_is_dead() {
         }
     }
     assert_eq!(dead, Vec::<String>::new());
+}
+
+/// Whether a path begins with this name. A module of the same name in another path does not count.
+fn names_crate(source: &str, name: &str) -> bool {
+    let is_word = |character: char| character.is_alphanumeric() || character == '_';
+    source.match_indices(name).any(|(start, _)| {
+        let (before, after) = (&source[..start], &source[start + name.len()..]);
+        let begins_path = !before.strip_suffix("::").unwrap_or(before).ends_with(is_word);
+        begins_path && (after.starts_with("::") || (before.ends_with("use ") && !after.starts_with(is_word)))
+    })
 }
 
 /// The Rust sources below a folder, but not those of packages inside of it.
