@@ -194,7 +194,11 @@ fn services_survive_a_reboot_without_the_api_and_can_be_switched_off() {
     one.sh("test ! -e /var/lib/kube-proxy/policies.nft");
 
     configure(&one, &json!({"serviceProxy": false, "loadBalancer": false}));
-    eventually("no Service rules", || !has_rule("dnat") && !has_rule("10.96.0.80"));
+    // The pod network has one rule for host ports, whose connections `portmap` translates and marks with 0x2000.
+    let is_for_services = |rule: &str| rule.contains("10.96.0.80") || (rule.contains("dnat") && !rule.contains("2000"));
+    eventually("no Service rules", || {
+        !one.sh("nft list ruleset").lines().any(is_for_services)
+    });
     assert_eq!(one.sh("ss -Hltn sport 10256"), "");
     assert_eq!(responder(&two, &pods[0], 8080), "one");
     assert!(has_rule("10.244.0.0/24"), "pods are still masqueraded");
