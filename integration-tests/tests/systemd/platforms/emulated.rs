@@ -15,6 +15,7 @@ use crate::{ADDRESS, build_dir, kubectl};
 
 const TIMEOUT: Duration = Duration::from_secs(900);
 const WORKER: &str = "192.0.2.2";
+const KUBECTL: &str = "/keelson/kubectl --kubeconfig=/var/lib/keelson/cluster/pki/admin.kubeconfig";
 
 struct Cluster {
     qemu: Child,
@@ -119,7 +120,7 @@ impl Cluster {
     }
 
     fn in_pod(&self, script: &str) -> String {
-        let exec = "/keelson/kubectl --kubeconfig=/var/lib/keelson/cluster/pki/admin.kubeconfig exec web -- sh -ec";
+        let exec = format!("{KUBECTL} exec web -- sh -ec");
         self.control_plane.run(exec.split(' ').chain([script]))
     }
 }
@@ -195,6 +196,7 @@ fn arm64_worker_joins_an_amd64_control_plane() {
 fn selinux_confines_pods() {
     let releases = Releases::new(&["old"]);
     releases.publish(1, "", "release old-programs");
+    releases.shell("truncate -s 4M disk.img; mkfs.ext4 -q disk.img");
     let kernel_arguments = "console=ttyS0 security=selinux enforcing=1";
     let cluster = Cluster::start(
         &releases,
@@ -212,4 +214,44 @@ fn selinux_confines_pods() {
     assert!(label.contains(":container_t:s0:c"), "{label}");
     let denied = cluster.in_pod("! cat /host/shadow 2>&1");
     assert!(denied.contains("Permission denied"), "{denied}");
+    let domain = cluster.on_worker("cat /proc/$(systemctl show --value -p MainPID kubelet)/attr/current");
+    assert!(domain.contains(":kubelet_t:"), "{domain}");
+    assert_only_writable_disk_is_relabeled(&cluster);
+}
+
+/// containerd fails a container whose volume it cannot relabel.
+fn assert_only_writable_disk_is_relabeled(cluster: &Cluster) {
+    eprintln!("--- a pod starts with a writable and a read-only disk");
+    let first = &cluster.control_plane;
+    let mut items = Vec::new();
+    let (mut volumes, mut mounts) = (Vec::new(), Vec::new());
+    for mode in ["rw", "ro"] {
+        shell(first, &format!("ssh {WORKER} 'cat > /{mode}.img' < /keelson/disk.img"));
+        let device = cluster.on_worker(&format!("losetup --find --show /{mode}.img"));
+        let on_worker = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["two"]});
+        let size = json!({"storage": "4Mi"});
+        items.extend([
+            json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": mode}, "spec": {
+                "accessModes": ["ReadWriteOnce"], "capacity": size, "mountOptions": [mode],
+                "local": {"path": device.trim(), "fsType": "ext4"},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_worker]}]}}}}),
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": mode}, "spec": {
+                "accessModes": ["ReadWriteOnce"], "resources": {"requests": size},
+                "storageClassName": "", "volumeName": mode}}),
+        ]);
+        volumes.push(json!({"name": mode, "persistentVolumeClaim": {"claimName": mode}}));
+        mounts.push(json!({"name": mode, "mountPath": format!("/{mode}")}));
+    }
+    items.push(
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "disks"}, "spec": {
+        "containers": [{"name": "web", "image": "keelson.dev/web:1", "volumeMounts": mounts}], "volumes": volumes}}),
+    );
+    let objects = json!({"apiVersion": "v1", "kind": "List", "items": items});
+    first.write("/root/disks.json", objects.to_string().as_bytes());
+    kubectl(first, "create --validate=false -f /root/disks.json");
+    cluster.until(&format!("{KUBECTL} get pod disks | grep Running"));
+    shell(
+        first,
+        &format!("{KUBECTL} exec disks -- sh -ec 'touch /rw/a; grep \" /ro ext4 ro,\" /proc/mounts'"),
+    );
 }
