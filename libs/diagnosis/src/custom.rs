@@ -36,7 +36,11 @@ pub(crate) async fn check(reader: &Reader<'_>, findings: &mut Findings) {
             for resource in version["resources"].items() {
                 let (kind, version) = (resource["responseKind"]["kind"].text(), version["version"].text());
                 let is_stored = resource["verbs"].items().iter().any(|verb| verb == "watch");
-                let is_in_scope = reader.namespace.is_empty() || resource["scope"] == "Namespaced";
+                let is_in_scope = match resource["scope"] == "Namespaced" {
+                    // Keelson's namespaced kinds have no such condition, and the default roles may not list them.
+                    true => group.name() != keelson_api::GROUP,
+                    false => reader.namespace.is_empty(),
+                };
                 if seen.insert(kind) && is_stored && is_in_scope && is_custom(group.name(), version, kind) {
                     scans.push(scan(reader, format!("{}/{version}", group.name()), resource));
                 }

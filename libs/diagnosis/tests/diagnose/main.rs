@@ -132,6 +132,22 @@ async fn events_only_explain_what_the_state_shows() {
 }
 
 #[tokio::test]
+async fn tenant_needs_no_access_to_keelsons_own_kinds() {
+    let group = |name: &str, kind: &str, plural: &str| {
+        let resource =
+            json!({"resource": plural, "responseKind": {"kind": kind}, "scope": "Namespaced", "verbs": ["watch"]});
+        json!({"metadata": {"name": name}, "versions": [{"version": "v1", "resources": [resource]}]})
+    };
+    let groups = [
+        group("keelson.dev", "VolumeMove", "volumemoves"),
+        group("example.com", "Boat", "boats"),
+    ];
+    let responses = json!({"/apis": {"items": groups}, "volumemoves": {"code": 403}, "boats": {"code": 403}});
+    let report = report(Check::CustomResources, "shop", responses).await;
+    assert_eq!(Vec::from_iter(report.unchecked.iter().map(|gap| &gap.what)), ["boats"]);
+}
+
+#[tokio::test]
 async fn unreadable_objects_are_neither_healthy_nor_missing() {
     for (resource, code) in [("pods", 403), ("services", 403), ("nodes", 500)] {
         let mut cluster = routed(8080);
