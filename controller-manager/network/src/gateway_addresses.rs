@@ -18,7 +18,7 @@ use api::meta::{ObjectMeta, OwnerReference};
 use api::{Object, ObjectKey};
 use client::{Cache, Client, CustomObject, DeleteParams, Event, EventRecorder, EventType, Informer, ListParams};
 use controller::{Action, Error, Queue};
-use keelson_api::names::GATEWAY_ANNOTATION;
+use keelson_api::names::{GATEWAY_ANNOTATION, GATEWAY_LEASE_LABEL};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -44,8 +44,6 @@ const MANAGER: &str = "gateway-addresses-controller.keelson.dev";
 const NODE_PORT: &str = "NodePort";
 /// Namespace and name of the Service for all Ingresses.
 const INGRESS_SERVICE: (&str, &str) = ("kube-system", "keelson-gateway");
-/// Selects the gateways' Leases.
-const LEASE_SELECTOR: &str = "keelson.dev/gateway=true";
 /// Followed by the node name.
 const LEASE_NAME_PREFIX: &str = "keelson-gateway-";
 /// A gateway that has not renewed its Lease for this long is considered down.
@@ -421,7 +419,7 @@ pub fn start(setup: &mut ControllerSetup) {
     let hears = observations.clone();
     let leases = Informer::<Lease>::new(
         &client,
-        &ListParams::namespace(INGRESS_SERVICE.0).labels(LEASE_SELECTOR),
+        &ListParams::namespace(INGRESS_SERVICE.0).labels(&format!("{GATEWAY_LEASE_LABEL}=true")),
     )
     .on_event(move |event| {
         let holder = |lease: &Lease| lease.spec.as_ref().and_then(|spec| spec.holder_identity.clone());

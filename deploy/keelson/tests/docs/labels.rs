@@ -9,11 +9,10 @@ use crate::{check_generated, escape};
 const SET_BY_USERS: &str = " that you set";
 const TYPES: [&str; 5] = ["Annotation", "Label", "Taint and label", "Condition", "Finalizer"];
 /// Constants that name something else, such as a provisioner, an image or a key of the datastore.
-const OTHER_NAMES: [&str; 12] = [
+const OTHER_NAMES: [&str; 11] = [
     "apiserver.config.keelson.dev/v1",
     "config.keelson.dev/v1",
     "gateway.keelson.dev/undecodable",
-    "keelson.dev/gateway=true",
     "keelson.dev/load-balancer",
     "keelson.dev/nfs",
     "keelson.dev/node-folder",

@@ -13,7 +13,7 @@ use crate::snapshot::Snapshot;
 use crate::{Component, FixAction, GATEWAY, Health, ObjectRef, Problem, Tally, Unchecked, UnitState};
 
 const PROXY: &str = "kube-proxy";
-const CONTROLLER: &str = "keelson.dev/gateway";
+const CONTROLLER: &str = keelson_api::names::GATEWAY_LEASE_LABEL;
 /// Seconds for the first heartbeat on a node that is Ready.
 const FIRST_HEARTBEAT_SECONDS: i64 = 120;
 
