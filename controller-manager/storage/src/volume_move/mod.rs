@@ -46,8 +46,17 @@ pub fn start(setup: &mut ControllerSetup) {
     });
     let waking = queue.clone();
     let informer = setup.client.custom::<VolumeTaskSpec>().informer(&ListParams::default());
-    let informer =
-        informer.on_event(move |event| waking.add_urgent(ObjectKey::new("", &*event.object().spec.request_id)));
+    let events = setup.events("volume-move-controller");
+    let informer = informer.on_event(move |event| {
+        let task = event.object();
+        waking.add_urgent(ObjectKey::new("", &*task.spec.request_id));
+        let transition = event
+            .previous()
+            .and_then(|old| tasks::transition(&old.status, &task.status));
+        if let Some((kind, reason, message)) = transition {
+            events.event_about(task.reference(), kind, reason, message);
+        }
+    });
     let client = setup.client.clone();
     let shutdown = setup.shutdown.clone();
     setup.task(move |caches| async move {
