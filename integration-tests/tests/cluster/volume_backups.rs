@@ -177,6 +177,16 @@ impl Fixture {
         })
     }
 
+    /// Waits until the object has this step and reason.
+    fn kill_controller_at(&self, object: &str, expected: &str) {
+        let get = format!("get {object} -o jsonpath='{{.status.step}} {{.status.conditions[0].reason}}'");
+        poll(expected, || {
+            let found = self.kubectl(&get);
+            if found == expected { Ok(()) } else { Err(found) }
+        });
+        self.cluster.kill("node-1", "kube-controller-manager");
+    }
+
     fn restart_kubelet(&self, node: &str) {
         self.cluster.kill(node, "kubelet");
         self.cluster.keelson(&["up"]);
@@ -209,6 +219,27 @@ fn objects_are_carried_out_without_the_command() {
     backup_objects(fixture);
     restore_objects(fixture);
     restore_source_needs_permission(fixture);
+    command_needs_only_the_permission_for_its_object(fixture);
+}
+
+fn command_needs_only_the_permission_for_its_object(fixture: &Fixture) {
+    fixture.kubectl("create serviceaccount tenant");
+    fixture.kubectl("create role backups --verb=create,get --resource=volumebackups.keelson.dev");
+    fixture.kubectl("create rolebinding backups --role=backups --serviceaccount=default:tenant");
+    let mut config: Value =
+        serde_json::from_str(&fixture.kubectl("config view --raw --flatten -o json")).expect("JSON");
+    config["users"][0]["user"] = json!({"token": fixture.kubectl("create token tenant").trim()});
+    let path = fixture.backups.path().join("tenant.kubeconfig");
+    fs::write(&path, config.to_string()).expect("write the kubeconfig");
+    poll("the tenant's backup", || {
+        let mut command = Command::new(fixture.cluster.volume_command(&[]).get_program());
+        command.args(["volume", "backup", DATA, "--kubeconfig"]).arg(&path);
+        let output = command.output().expect("run keelson");
+        let is_complete = String::from_utf8_lossy(&output.stdout).contains("is complete");
+        is_complete
+            .then_some(())
+            .ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
+    });
 }
 
 fn restore_objects(fixture: &Fixture) {
@@ -221,7 +252,16 @@ fn restore_objects(fixture: &Fixture) {
         &json!({"claimName": DATA, "source": source}),
     );
     fixture.apply("VolumeRestore", "old", &overwrite("2020-01-01T00:00:00Z"));
+
+    eprintln!("--- kube-controller-manager is killed while a quota holds a restore in its first step");
+    fixture.kubectl("create quota hold --hard=persistentvolumeclaims=2");
+    eventually("the quota applies", || {
+        fixture.kubectl("get quota hold -o jsonpath={.status.used.persistentvolumeclaims}") == "2"
+    });
     fixture.apply("VolumeRestore", "copy", &json!({"claimName": "copy", "source": source}));
+    fixture.kill_controller_at("volumerestore/copy", "Preparing WriteRefused");
+    fixture.kubectl("delete quota hold");
+    fixture.cluster.keelson(&["up"]);
     fixture.wait_for_phase("volumerestore/copy", "Succeeded");
     assert_eq!(shell(&fixture.path_of("copy"), "cat file"), "first\n");
     for name in ["unconfirmed", "old"] {
@@ -231,10 +271,14 @@ fn restore_objects(fixture: &Fixture) {
     let change = r#"patch volumerestore old --type=merge -p '{"spec":{"overwrite":null}}'"#;
     assert_ne!(fixture.cluster.kubectl().call(change).code, 0);
 
-    eprintln!("--- kube-controller-manager is killed during a restore in place");
+    eprintln!("--- kube-controller-manager is killed while a missing repository holds a restore in its last step");
     let confirmed = overwrite(shell(Path::new("/"), "date -u -d 1hour +%FT%TZ").trim());
+    let repository = fixture.repository_directory(DATA);
+    let hidden = repository.with_extension("hidden");
+    fs::rename(&repository, &hidden).expect("hide the repository");
     fixture.apply("VolumeRestore", "in-place", &confirmed);
-    fixture.cluster.kill("node-1", "kube-controller-manager");
+    fixture.kill_controller_at("volumerestore/in-place", "Downloading NodeError");
+    fs::rename(&hidden, &repository).expect("put the repository back");
     fixture.cluster.keelson(&["up"]);
     fixture.wait_for_phase("volumerestore/in-place", "Succeeded");
     fixture.wait_for_pod("node-1");

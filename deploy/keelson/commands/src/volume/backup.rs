@@ -7,7 +7,7 @@ use keelson_api::volume_operation::NODE_ERROR;
 use keelson_api::volume_restore::BackupSource;
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
 use keelson_host::backups::repositories::Repositories;
-use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::cluster::volume_backups;
 use keelson_host::system::{block_on, output, report};
 use local_volumes::backup::BackupStatus;
@@ -19,20 +19,26 @@ use super::operation::{Followed, POLL_INTERVAL, TTL_SECONDS};
 pub(super) fn back_up_now(api: &ApiClient, claim: &str) -> Result<()> {
     let claim = ClaimName::parse(claim, &api.namespace)?;
     block_on(async {
-        let destination = volume_backups::read(api).await?.destination;
-        let volume = LocalVolume::of_claim(api, &claim).await?;
+        // Only an administrator may read the backup location and the node's error.
+        let details = match volume_backups::read(api).await {
+            Err(error) if status_code(&error) == Some(403) => None,
+            access => Some((access?.destination, LocalVolume::of_claim(api, &claim).await?)),
+        };
         let status = take_backup(api, &claim).await?;
-        if status.summary.reason() == NODE_ERROR {
+        if let Some((_, volume)) = &details
+            && status.summary.reason() == NODE_ERROR
+        {
             let report: BackupStatus = volume.reload(api).await?.annotation().unwrap_or_default();
             let error = report.error.unwrap_or(status.summary.message);
             bail!("{claim}: {}", format::untrusted(&error));
         }
         let backup = status.backup.context(status.summary.message)?;
+        let location = details.map(|(destination, volume)| format!("in {}", destination.url(&volume.repository)));
         output::line(format_args!(
-            "{claim}: backup {:.8} of {} is in {}",
+            "{claim}: backup {:.8} of {} is {}",
             backup.id,
             format::size(backup.size_bytes),
-            destination.url(&volume.repository)
+            location.as_deref().unwrap_or("complete")
         ));
         Ok(())
     })?
