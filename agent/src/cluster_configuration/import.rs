@@ -5,7 +5,7 @@ use api::At;
 use keelson_api::cluster_configuration::{ClusterConfigurationSpec, SecretValue};
 use keelson_host::backups::check_destination;
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::config_store::{StoredConfig, digest};
+use keelson_host::cluster::config_store::{Revision, StoredConfig, digest};
 use keelson_host::cluster::{backup_record, config_objects, config_resource, config_staging, volume_backups};
 use keelson_host::config::resource::{self, SecretValues};
 use keelson_host::config::{ClusterConfig, diff};
@@ -21,8 +21,6 @@ pub(super) struct InvalidSpec(String);
 
 pub(super) struct Change {
     config: ClusterConfig,
-    /// What it deletes or ends.
-    losses: Vec<String>,
     changes_backup: bool,
 }
 
@@ -78,12 +76,9 @@ pub(super) async fn change(
         join(tokio::task::spawn_blocking(move || check_destination(&config))).await?;
     }
     config_staging::check_nodes(api, &revision.config, &new).await?;
-    let mut losses = diff::losses(&managed, &new);
-    losses.extend(manifests::losses(&old.manifests, &new.manifests));
     Ok(Some(Change {
         changes_backup: new.backup != old.backup,
         config: new,
-        losses,
     }))
 }
 
@@ -120,25 +115,30 @@ async fn secret_value(api: &ApiClient, entry: &SecretValue, present: &SecretValu
     })
 }
 
-/// Stores that generation's spec as the next revision, and returns what it deletes or ends. `None` if the spec has changed
-/// or needs no rollout. The caller holds the rollout Lease.
-pub(crate) async fn stage(
-    api: &ApiClient,
-    stored: &mut StoredConfig,
-    generation: i64,
-    revision: &str,
-) -> Result<Option<Vec<String>>> {
+/// Stores that generation's spec as the next revision, unless the spec has changed or needs no rollout. The caller holds
+/// the rollout Lease.
+pub(crate) async fn stage(api: &ApiClient, stored: &mut StoredConfig, generation: i64, revision: &str) -> Result<()> {
     let object = config_resource::get(api).await?;
     let Some(object) = object.filter(|object| object.metadata.generation == Some(generation) && object.fault.is_none())
     else {
-        return Ok(None);
+        return Ok(());
     };
     let Some(change) = change(api, stored, &object.spec).await? else {
-        return Ok(None);
+        return Ok(());
     };
     if change.changes_backup {
         volume_backups::create_directory(&change.config)?;
     }
-    config_staging::stage(api, stored, &change.config, revision.to_owned()).await?;
-    Ok(Some(change.losses))
+    config_staging::stage(api, stored, &change.config, revision.to_owned()).await
+}
+
+/// What `next` deletes or ends. Call it before `next` is committed, which changes the ConfigMaps that it reads.
+pub(crate) async fn losses(api: &ApiClient, current: &Revision, next: &Revision) -> Result<Vec<String>> {
+    let old = current.sealed.load_into(api, current.config.clone()).await?;
+    let new = next.sealed.load_into(api, next.config.clone()).await?;
+    let live = config_objects::with_config_maps(api, &old).await?;
+    let managed = config_objects::managed_part(live, [&old, &new]);
+    let mut losses = diff::losses(&managed, &new);
+    losses.extend(manifests::losses(&old.manifests, &new.manifests));
+    Ok(losses)
 }

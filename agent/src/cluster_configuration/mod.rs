@@ -9,4 +9,4 @@ mod import;
 mod plan;
 
 pub(crate) use controller::start;
-pub(crate) use import::stage;
+pub(crate) use import::{losses, stage};

@@ -116,13 +116,12 @@ impl Procedure for ReconfigureProcedure<'_> {
     async fn plan(&self) -> Result<Pass> {
         let (mut stored, _) = self.read().await?;
         let revision = &self.settings.revision;
-        let mut losses = None;
         if let Some(generation) = self
             .settings
             .generation
             .filter(|_| stored.next.is_none() && !self.is_rollback())
         {
-            losses = cluster_configuration::stage(self.cluster.api, &mut stored, generation, revision).await?;
+            cluster_configuration::stage(self.cluster.api, &mut stored, generation, revision).await?;
         }
         let next = stored.next.as_ref().filter(|next| next.id == *revision);
         let all = nodes::list(self.cluster.api).await?;
@@ -142,13 +141,15 @@ impl Procedure for ReconfigureProcedure<'_> {
                 affected
             }
         };
+        // A command has printed the warnings for its own revision.
+        let warns = self.settings.generation.is_some() && !self.is_rollback();
+        let losses = match next {
+            Some(next) if warns => cluster_configuration::losses(self.cluster.api, &stored.current, next).await?,
+            _ => Vec::new(),
+        };
         Ok(Pass {
             nodes: nodes.into_iter().map(pending).collect(),
-            notices: losses
-                .into_iter()
-                .flatten()
-                .map(|loss| format!("warning: {loss}"))
-                .collect(),
+            notices: losses.iter().map(|loss| format!("warning: {loss}")).collect(),
             ..Pass::default()
         })
     }
