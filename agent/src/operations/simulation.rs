@@ -1,6 +1,7 @@
 //! Runs operations against a seeded model. Calls fail before or after they take effect, the agent dies between any two
 //! calls and another resumes from the stored status, nodes act late, and API servers go down.
 
+mod rotation;
 mod upgrade;
 
 use std::cell::RefCell;
@@ -11,12 +12,14 @@ use anyhow::{Result, bail, ensure};
 use futures_util::FutureExt;
 use jiff::Timestamp;
 use keelson_api::node_operation::{
-    Baseline, CurrentNode, NodeOperationSpec, NodeProgress, NodeState, OperationType, Phase, Reboot, Upgrade,
+    Baseline, CurrentNode, NodeOperationSpec, NodeProgress, NodeState, OperationType, Phase, Reboot, RotateCa, Upgrade,
 };
 use keelson_host::cluster::nodes::ServerProblems;
+use keelson_host::pki::rotation::RotationStage;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use self::rotation::{Certificates, RotationModel};
 use self::upgrade::{Installation, UpgradeModel};
 use super::Operation;
 use super::plan::{self, Outcome, Pass};
@@ -42,12 +45,15 @@ struct Host {
     /// The new revision or release fails on it.
     is_incompatible: bool,
     installation: Installation,
+    certificates: Certificates,
 }
 
 struct World {
     rng: StdRng,
     hosts: Vec<Host>,
     is_committed: bool,
+    /// The stage of the stored CA rotation.
+    rotation: Option<RotationStage>,
     /// The calls that the agent makes before it dies.
     calls_left: u32,
 }
@@ -251,14 +257,15 @@ impl Procedure for Model<'_> {
     }
 }
 
-/// Returns the phase in which the operation has ended.
+/// Returns the phase in which the operation has ended. Further operations complete a CA rotation.
 fn run(r#type: OperationType, seed: u64) -> Phase {
     let mut rng = StdRng::seed_from_u64(seed);
     let is_reboot = r#type == OperationType::Reboot;
     let is_upgrade = r#type == OperationType::Upgrade;
+    let is_rotation = r#type == OperationType::RotateCa;
     let hosts = Vec::from_iter((0..NODES).map(|_| Host {
         pods: (0..rng.random_range(0..4)).map(|pod: u8| pod.to_string()).collect(),
-        is_incompatible: !is_reboot && rng.random_bool(0.08),
+        is_incompatible: !is_reboot && !is_rotation && rng.random_bool(0.08),
         installation: Installation::new(is_upgrade && rng.random_bool(0.03)),
         ..Host::default()
     }));
@@ -275,6 +282,9 @@ fn run(r#type: OperationType, seed: u64) -> Phase {
             r#type,
             reboot,
             upgrade: is_upgrade.then(Upgrade::default),
+            rotate_ca: is_rotation.then(|| RotateCa {
+                keep_old: rng.random_bool(0.2),
+            }),
             ..NodeOperationSpec::default()
         },
         ..Operation::default()
@@ -283,14 +293,19 @@ fn run(r#type: OperationType, seed: u64) -> Phase {
         rng: StdRng::seed_from_u64(rng.random()),
         hosts,
         is_committed: false,
+        rotation: None,
         calls_left: 0,
     });
     let (mut step_start, mut is_resumed) = (0, true);
+    let mut first_phase = None;
     for second in 0_u32.. {
         assert!(second < 5000, "seed {seed} does not end: {:?}", operation.status);
         world
             .borrow_mut()
             .tick(operation.status.phase == Some(Phase::RollingBack));
+        if is_rotation {
+            rotation::tick(&mut world.borrow_mut());
+        }
         operation.spec.cancel |= cancel_at == Some(second);
         let dies = rng.random_bool(0.03);
         world.borrow_mut().calls_left = if dies { rng.random_range(0..5) } else { u32::MAX };
@@ -304,6 +319,8 @@ fn run(r#type: OperationType, seed: u64) -> Phase {
             };
             let outcome = if is_upgrade {
                 step::perform(&model, &UpgradeModel(&model), &operation, elapsed).now_or_never()
+            } else if is_rotation {
+                step::perform(&model, &RotationModel(&model), &operation, elapsed).now_or_never()
             } else {
                 step::perform(&model, &model, &operation, elapsed).now_or_never()
             };
@@ -317,9 +334,19 @@ fn run(r#type: OperationType, seed: u64) -> Phase {
             // As stored, so that nothing depends on a field that is not.
             operation.status = serde_json::from_value(serde_json::json!(next)).unwrap();
         }
-        if operation.status.has_ended() {
+        if !operation.status.has_ended() {
+            continue;
+        }
+        if !is_rotation {
             break;
         }
+        first_phase = first_phase.or(operation.status.phase);
+        let about = format!("seed {seed}: {:?}", operation.status);
+        if rotation::check_end(&mut world.borrow_mut(), &operation, &about) {
+            return first_phase.unwrap();
+        }
+        operation = Operation::default();
+        operation.spec.r#type = r#type;
     }
 
     let world = world.into_inner();
@@ -350,10 +377,12 @@ fn operations_keep_quorum_and_end_consistently() {
         OperationType::Reboot,
         OperationType::Reconfigure,
         OperationType::Upgrade,
+        OperationType::RotateCa,
     ] {
         let phases = Vec::from_iter(testing::seeds(100).map(|seed| run(r#type, seed)));
         let has = |phase| phases.len() < 100 || phases.contains(&phase);
         assert!(has(Phase::Succeeded) && has(Phase::Canceled), "{type:?}");
-        assert!(has(Phase::Failed) || r#type == OperationType::Reboot, "{type:?}");
+        let can_fail = matches!(r#type, OperationType::Reconfigure | OperationType::Upgrade);
+        assert!(has(Phase::Failed) || !can_fail, "{type:?}");
     }
 }

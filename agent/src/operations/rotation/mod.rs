@@ -5,14 +5,15 @@
 
 mod probe;
 mod publish;
-mod trust;
+pub(super) mod stages;
+pub(super) mod trust;
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use keelson_api::node_agent::NodeActionType;
-use keelson_api::node_operation::{CurrentNode, OperationType, Stage};
+use keelson_api::node_operation::{CurrentNode, OperationType};
 use keelson_host::cluster::nodes::{self, ClusterNode};
 use keelson_host::cluster::{ca_rotation, token_secrets};
 use keelson_host::config::render::PKI_DIR;
@@ -20,6 +21,7 @@ use keelson_host::pki::rotation::{CaRotation, RotationStage};
 use keelson_host::{node, pki};
 use time::OffsetDateTime;
 
+use self::stages::{Transition, api_stage};
 use super::cluster::{LiveCluster, pending};
 use super::plan::{Outcome, Pass};
 use super::step::{Fatal, ObservedNode, Procedure};
@@ -33,15 +35,6 @@ pub(super) struct RotationProcedure<'a> {
 
 fn sealing_key() -> Result<String> {
     ca_rotation::sealing_key(PKI_DIR.as_ref())
-}
-
-fn api_stage(stage: RotationStage) -> Stage {
-    match stage {
-        RotationStage::Introduce => Stage::Introduce,
-        RotationStage::Sign => Stage::Sign,
-        RotationStage::Retire => Stage::Retire,
-        RotationStage::EndTokens => Stage::RevokeTokens,
-    }
 }
 
 impl RotationProcedure<'_> {
@@ -196,24 +189,15 @@ impl Procedure for RotationProcedure<'_> {
         let Some(rotation) = self.read().await? else {
             return Ok(Outcome::Done);
         };
-        // The stage has advanced already, or a node has joined with the certificates of the previous one.
-        if Some(api_stage(rotation.stage)) != operation.status.stage || !self.late_nodes(&rotation).await?.is_empty() {
-            return Ok(Outcome::NextStage);
-        }
-        let keeps_old = operation
-            .spec
-            .rotate_ca
-            .as_ref()
-            .is_some_and(|settings| settings.keep_old);
-        let next = match rotation.stage {
-            RotationStage::Introduce => RotationStage::Sign,
-            RotationStage::Sign if keeps_old => return Ok(Outcome::Done),
-            RotationStage::Sign => RotationStage::Retire,
-            RotationStage::Retire | RotationStage::EndTokens => {
-                return ca_rotation::delete(api).await.map(|()| Outcome::Done);
+        let has_late_nodes = !self.late_nodes(&rotation).await?.is_empty();
+        match stages::after_pass(operation, rotation.stage, has_late_nodes) {
+            Transition::Repeat => Ok(Outcome::NextStage),
+            Transition::Advance(next) => {
+                ca_rotation::advance(api, &sealing_key()?, &rotation, next).await?;
+                Ok(Outcome::NextStage)
             }
-        };
-        ca_rotation::advance(api, &sealing_key()?, &rotation, next).await?;
-        Ok(Outcome::NextStage)
+            Transition::Pause => Ok(Outcome::Done),
+            Transition::Complete => ca_rotation::delete(api).await.map(|()| Outcome::Done),
+        }
     }
 }

@@ -4,7 +4,7 @@ use keelson_host::pki::rotation::RotationStage;
 
 /// The probed state of a node's kubelet and, if it has one, its API server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct ObservedTrust {
+pub(crate) struct ObservedTrust {
     /// Whether all of them respond.
     pub answers: bool,
     /// Whether all of them serve certificates from the new CA.
@@ -18,7 +18,7 @@ pub(super) struct ObservedTrust {
 }
 
 /// Workers verify no tokens, and trust the new CA from the start, because the old one has cross-signed it.
-pub(super) fn concerns(stage: RotationStage, is_control_plane: bool) -> bool {
+pub(crate) fn concerns(stage: RotationStage, is_control_plane: bool) -> bool {
     is_control_plane || matches!(stage, RotationStage::Sign | RotationStage::Retire)
 }
 
