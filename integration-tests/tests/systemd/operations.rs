@@ -1,8 +1,10 @@
-//! NodeOperations while the agents are killed at every step that the test sees.
+//! NodeOperations while the agents are killed at every step.
 
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::{Duration, Instant};
+
+use serde_json::json;
 
 use crate::cluster_apply::{SIGN_RELEASES, boot, boot_with, two_hosts_file};
 use crate::cluster_config::{assert_fails, examples, run, wait_for};
@@ -15,42 +17,140 @@ use crate::{ADDRESS, DAEMONS, SECOND, releases};
 
 pub const PAGE: &str = "docs/operate/node-operations.md";
 
-/// Kills the agents of `hosts` whenever the operation of this type has reached another step. Returns at `until`.
-fn kill_at_each_step(server: &Machine, hosts: &[&Machine], r#type: &str, until: &str) {
-    let get = format!(
-        "kubectl get nodeoperations --field-selector spec.type={type} \
-        -o jsonpath='{{range .items[*].status}}{{.phase}} {{.stage}} {{.current.name}} {{.step}}{{end}}'"
+const STEPS: [&str; 7] = [
+    "Planning",
+    "Preparing",
+    "Draining",
+    "Applying",
+    "Verifying",
+    "WatchingWorkloads",
+    "Finishing",
+];
+/// The `spec.ttlSecondsAfterFinished` that releases the first of [`STEPS`]. The following numbers release the others.
+const FIRST_RELEASE: usize = 1_000_000;
+
+/// Adds a rule to the CRD, with which the API server refuses a status that leaves a step until the spec releases that
+/// step. The TTL serves for that, because every type of operation can change it. An admission policy would not see the
+/// agent's writes.
+fn hold_steps(server: &Machine) {
+    let released = STEPS
+        .iter()
+        .zip(FIRST_RELEASE..)
+        .map(|(step, ttl)| format!("(oldSelf.status.step == '{step}' && self.spec.ttlSecondsAfterFinished == {ttl})"));
+    let rule = format!(
+        "!has(oldSelf.status) || !has(oldSelf.status.step) \
+        || (has(self.status.step) && self.status.step == oldSelf.status.step) \
+        || (has(self.spec.ttlSecondsAfterFinished) && ({}))",
+        Vec::from_iter(released).join(" || ")
     );
-    let mut seen = BTreeSet::new();
-    let deadline = Instant::now() + Duration::from_secs(600);
-    loop {
-        // The operation restarts the API server.
-        let position = typed(server, &get).unwrap_or_default();
-        let has_failed = position.contains("Failed") || position.contains("RollingBack");
-        assert!(
-            !has_failed && Instant::now() < deadline,
-            "{}",
-            run(
-                server,
-                "kubectl get nodeoperations -o wide; journalctl -u keelson-config -n 40"
-            )
-        );
-        if position.contains(until) {
-            assert!(until != "Succeeded" || seen.len() > 1, "{seen:?}");
-            return;
+    let patch = json!([
+        // A restarted API server replaces the CRD, unless it is of a later release.
+        {"op": "add", "path": "/metadata/annotations/keelson.dev~1release", "value": "99.0.0"},
+        {
+            "op": "add",
+            "path": "/spec/versions/0/schema/openAPIV3Schema/x-kubernetes-validations",
+            "value": [{"rule": rule, "message": "the test holds this step"}],
+        },
+    ]);
+    server.write("hold.json", patch.to_string().as_bytes());
+    run(
+        server,
+        r#"kubectl patch crd nodeoperations.keelson.dev --type=json -p "$(cat hold.json)""#,
+    );
+}
+
+/// Waits for the agent's process, which systemd restarts without a limit.
+fn signal_agent(host: &Machine, signal: &str) {
+    let find = "pid=$(systemctl show --value -p MainPID keelson-config); test $pid != 0";
+    let wait_for_exit = if signal == "KILL" {
+        "while test -e /proc/$pid; do sleep 0.01; done"
+    } else {
+        ""
+    };
+    wait_for(host, &format!("{find}; kill -{signal} $pid; {wait_for_exit}"), "");
+}
+
+/// Takes the only operation of a type through its steps.
+struct Stepper {
+    r#type: &'static str,
+    /// The phase, stage, node and step of each kill.
+    killed_at: Vec<String>,
+}
+
+impl Stepper {
+    fn new(r#type: &'static str) -> Self {
+        Self {
+            r#type,
+            killed_at: Vec::new(),
         }
-        if position.starts_with("Running") && seen.insert(position.clone()) {
-            eprintln!("killing the agents at {position}");
-            for host in hosts {
-                // It may not have restarted since the last time.
-                run(
-                    host,
-                    "systemctl kill --signal=KILL --kill-who=main keelson-config || true",
-                );
-            }
-        }
-        std::thread::sleep(Duration::from_millis(100));
     }
+
+    fn get(&self) -> String {
+        format!("kubectl get nodeoperations --field-selector spec.type={}", self.r#type)
+    }
+
+    fn patch_spec(&self, server: &Machine, spec: &serde_json::Value) {
+        let patch = json!({"spec": spec});
+        let command = format!("kubectl patch $({} -o name) --type=merge -p '{patch}'", self.get());
+        wait_for(server, &command, "");
+    }
+
+    /// Kills the agents of `hosts` at each new step, and then releases that step. Returns at the position `until`, after
+    /// its kill and before its release.
+    ///
+    /// After [`hold_steps`], no step is missed, each kill lands while the status names its step, and only an agent that
+    /// has started since can leave that step. How much of the step the killed agent had done is left to chance; the
+    /// simulation covers that. Without the hold, short steps can pass unseen.
+    fn kill_until(&mut self, server: &Machine, hosts: &[&Machine], until: &str) {
+        let fields = "{range .items[*].status}{.phase} {.stage} {.current.name} {.step}{end}";
+        let get = format!("{} -o jsonpath='{fields}' 2>/dev/null", self.get());
+        let deadline = Instant::now() + Duration::from_secs(600);
+        let mut is_released = false;
+        loop {
+            // The operation restarts the API server.
+            let output = typed(server, &get).unwrap_or_default();
+            let position = Vec::from_iter(output.split_whitespace()).join(" ");
+            assert!(
+                !position.contains("Failed") && Instant::now() < deadline,
+                "{:?}\n{}",
+                self.killed_at,
+                run(
+                    server,
+                    "kubectl get nodeoperations -o wide; journalctl -u keelson-config -n 40"
+                )
+            );
+            let step = STEPS.iter().position(|step| position.ends_with(*step));
+            if step.is_some() && self.killed_at.last() != Some(&position) {
+                eprintln!("killing {} agents at {position}", hosts.len());
+                for host in hosts {
+                    signal_agent(host, "KILL");
+                }
+                self.killed_at.push(position.clone());
+                is_released = false;
+            }
+            if position.contains(until) {
+                return;
+            }
+            if let Some(step) = step.filter(|_| !is_released) {
+                self.patch_spec(server, &json!({"ttlSecondsAfterFinished": FIRST_RELEASE + step}));
+                is_released = true;
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    fn positions(&self) -> BTreeSet<String> {
+        self.killed_at.iter().cloned().collect()
+    }
+}
+
+/// The positions of one pass through the nodes, after its planning. `prefix` is the phase and the stage.
+fn pass(prefix: &str, nodes: &[&str], steps: &[&str]) -> BTreeSet<String> {
+    let mut positions = BTreeSet::from([format!("{prefix} Finishing")]);
+    for node in nodes {
+        positions.extend(steps.iter().map(|step| format!("{prefix} {node} {step}")));
+    }
+    positions
 }
 
 #[test]
@@ -61,6 +161,8 @@ fn operations_survive_the_death_of_the_agents() {
     run(&workstation, "keelson apply -f cluster.yaml");
     let [one, two] = &hosts[..] else { unreachable!() };
     wait_for(one, "kubectl get nodeagents --no-headers | grep -c True", "2");
+    hold_steps(one);
+    let common_steps = ["Preparing", "Applying", "Verifying"];
 
     eprintln!("--- a configuration change");
     let file = two_hosts_file("worker") + "kubelet: {maxPods: 55}";
@@ -69,7 +171,30 @@ fn operations_survive_the_death_of_the_agents() {
         one,
         "grep -q following <(exec keelson config apply -f cluster.yaml); kill -9 $!",
     );
-    kill_at_each_step(one, &[one, two], "Reconfigure", "Succeeded");
+    let mut change = Stepper::new("Reconfigure");
+    change.kill_until(one, &[one, two], "Succeeded");
+    let steps = ["Preparing", "Applying", "Verifying", "WatchingWorkloads"];
+    let mut expected = pass("Running", &["one", "two"], &steps);
+    expected.insert("Running Planning".into());
+    assert_eq!(change.positions(), expected);
+    wait_for(one, "kubectl get nodes -o jsonpath={..capacity.pods}", "55 55");
+    assert_eq!(run(one, "keelson config diff -f cluster.yaml"), "no changes\n");
+
+    eprintln!("--- the rollback of a change that has reached both nodes");
+    run(one, "kubectl delete nodeoperations --all");
+    one.write("canceled.yaml", file.replace("maxPods: 55", "maxPods: 66").as_bytes());
+    run(
+        one,
+        "grep -q following <(exec keelson config apply -f canceled.yaml --ignore-workloads); kill -9 $!",
+    );
+    Stepper::new("Reconfigure").kill_until(one, &[], "Running two Verifying");
+    wait_for(one, "kubectl get nodes -o jsonpath={..capacity.pods}", "66 66");
+    let mut rollback = Stepper::new("Reconfigure");
+    rollback.patch_spec(one, &json!({"cancel": true}));
+    rollback.kill_until(one, &[one, two], "Canceled");
+    let mut expected = pass("RollingBack", &["two", "one"], &common_steps);
+    expected.extend(["Running two Verifying", "RollingBack Planning"].map(String::from));
+    assert_eq!(rollback.positions(), expected);
     wait_for(one, "kubectl get nodes -o jsonpath={..capacity.pods}", "55 55");
     assert_eq!(run(one, "keelson config diff -f cluster.yaml"), "no changes\n");
 
@@ -79,7 +204,24 @@ fn operations_survive_the_death_of_the_agents() {
     let rotation = "{apiVersion: keelson.dev/v1, kind: NodeOperation, metadata: {name: ca}, spec: {type: RotateCA}}";
     one.write("rotation.yaml", format!("---\n{rotation}").as_bytes());
     run(one, "kubectl create -f rotation.yaml");
-    kill_at_each_step(one, &[one, two], "RotateCA", "Succeeded");
+    let mut rotation = Stepper::new("RotateCA");
+    rotation.kill_until(one, &[one, two], "Succeeded");
+    let mut expected = pass("Running Introduce", &["one"], &common_steps);
+    expected.extend(pass("Running Sign", &["one", "two"], &common_steps));
+    expected.extend(pass("Running Retire", &["one", "two"], &common_steps));
+    // While a pass is planned, the status has the stage of the previous one.
+    expected.extend(
+        [
+            "Running Planning",
+            "Running Introduce Planning",
+            "Running Sign Planning",
+        ]
+        .map(String::from),
+    );
+    let mut positions = rotation.positions();
+    // The last pass is repeated if a node misses its final probe.
+    positions.remove("Running Retire Planning");
+    assert_eq!(positions, expected);
     assert!(!authority(two).contains(&old) && authority(one) == authority(two));
 
     eprintln!("--- the manual's reboot");
@@ -94,15 +236,29 @@ fn operations_survive_the_death_of_the_agents() {
         "true",
     );
     run(one, &commands[0]);
-    kill_at_each_step(one, &[one], "Reboot", "Applying");
+    let mut reboot = Stepper::new("Reboot");
+    reboot.kill_until(one, &[one, two], "Draining");
+    // Otherwise the host could be down before its agent is killed.
+    signal_agent(two, "STOP");
+    reboot.kill_until(one, &[one, two], "Applying");
     serve_reboots(&workstation, &mut hosts, |rebooted| rebooted == [1]);
-    let one = &hosts[0];
-    run(one, "systemctl kill --signal=KILL keelson-config");
+    let [one, two] = &hosts[..] else { unreachable!() };
+    reboot.kill_until(one, &[one, two], "WatchingWorkloads");
+    // Events are written in the background, so the kill at the last step waits for this one.
+    reboot.kill_until(one, &[], "Finishing");
+    wait_for(one, "kubectl describe nodeoperation kernel-update", "NodeDone");
+    for host in [one, two] {
+        signal_agent(host, "KILL");
+    }
+    reboot.kill_until(one, &[one, two], "Succeeded");
+    let steps = ["Preparing", "Draining", "Applying", "Verifying", "WatchingWorkloads"];
+    let mut expected = pass("Running", &["two"], &steps);
+    expected.insert("Running Planning".into());
+    assert_eq!(reboot.positions(), expected);
     for command in &commands[1..] {
         run(one, command);
     }
     assert!(run(one, "kubectl get node two").contains(" Ready "));
-    assert!(run(one, "kubectl describe nodeoperation kernel-update").contains("NodeDone"));
     assert!(!hosts[1].has_shut_down());
 }
 
@@ -164,7 +320,7 @@ fn upgrade_survives_the_death_of_its_command_and_needs_no_ssh() {
     for host in &hosts {
         run(host, "systemctl kill --signal=KILL ssh; systemctl stop ssh");
     }
-    kill_at_each_step(one, &[one, two], "Upgrade", "UpgradeNodes two Applying");
+    Stepper::new("Upgrade").kill_until(one, &[one, two], "UpgradeNodes two Applying");
     eprintln!("--- and so is a node's job");
     wait_for(two, "journalctl -u keelson-upgrade", "kube-controller-manager");
     run(two, "systemctl kill --signal=KILL keelson-upgrade");
