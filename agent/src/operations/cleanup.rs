@@ -14,7 +14,7 @@ use keelson_host::cluster::nodes;
 use keelson_host::cluster::reboot_mark::{self, RebootMark};
 use serde_json::json;
 
-use super::Operation;
+use super::{Operation, agent_events};
 use crate::context::Context;
 
 const NAME: &str = "node-agents";
@@ -45,10 +45,8 @@ pub(super) fn start(context: &Context) -> Cleanup {
     let agents = client.custom::<NodeAgentSpec>().informer(&ListParams::default());
     let agents = agents
         .best_effort()
-        .transform(|agent| TypedObject::<NodeAgentSpec> {
-            status: Default::default(),
-            ..agent
-        })
+        .transform(agent_events::trimmed)
+        .on_event(agent_events::handler(context))
         .on_event(move |event| waker.add(event.object().key()))
         .start(&context.shutdown);
     let caches = (nodes.clone(), agents.clone());

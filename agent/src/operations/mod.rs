@@ -8,6 +8,7 @@
 //!
 //! The Lease also keeps out commands and renewals.
 
+mod agent_events;
 mod cleanup;
 mod cluster;
 mod controller;
