@@ -288,6 +288,18 @@ groups:
         annotations:
           summary: 'The spec of the ClusterConfiguration is not applied.'
 
+      # The second part is for a series that begins above zero, which `increase` misses.
+      - alert: KeelsonOperationFailed
+        expr: >-
+          max by (type) (
+          increase(keelson_agent_operations_total{phase="Failed"}[1h]) > 0
+          or (keelson_agent_operations_total{phase="Failed"} > 0
+          unless last_over_time(keelson_agent_operations_total{phase="Failed"}[1d] offset 1h)))
+        labels:
+          severity: warning
+        annotations:
+          summary: 'A NodeOperation of type {{ $labels.type }} has failed.'
+
       - alert: KeelsonRenewalLate
         expr: keelson_agent_renewal_late == 1
         for: 30m

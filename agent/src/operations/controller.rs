@@ -53,6 +53,18 @@ pub(super) fn start(context: &Context, cleanup: Cleanup) {
     );
     let ended = IntCounterVec::new(options, &["type", "phase"]).ok();
     let ended = ended.filter(|counter| context.registry.register(Box::new(counter.clone())).is_ok());
+    if let Some(counter) = &ended {
+        // Prometheus sees the first failure as an increase only after a sample of zero.
+        for r#type in [
+            OperationType::Reboot,
+            OperationType::Reconfigure,
+            OperationType::RotateCa,
+            OperationType::RevokeTokens,
+            OperationType::Upgrade,
+        ] {
+            count_ended(counter, r#type, Phase::Failed, 0);
+        }
+    }
     let driver = Arc::new(Mutex::new(Driver {
         context: context.clone(),
         api,
@@ -268,13 +280,17 @@ impl Driver {
                 .event_about(operation.reference(), kind, &reason, message);
         }
         if let (Some(counter), Some(phase)) = (&self.ended, status.phase.filter(|_| status.has_ended())) {
-            let r#type = serde_json::json!(operation.spec.r#type);
-            counter
-                .with_label_values(&[r#type.as_str().unwrap_or_default(), &format!("{phase:?}")])
-                .inc();
+            count_ended(counter, operation.spec.r#type, phase, 1);
         }
         Ok(())
     }
+}
+
+fn count_ended(counter: &IntCounterVec, r#type: OperationType, phase: Phase, count: u64) {
+    let r#type = serde_json::json!(r#type);
+    counter
+        .with_label_values(&[r#type.as_str().unwrap_or_default(), &format!("{phase:?}")])
+        .inc_by(count);
 }
 
 fn with_start_time(operation: &Operation) -> NodeOperationStatus {

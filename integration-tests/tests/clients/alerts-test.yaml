@@ -98,6 +98,19 @@ tests:
           - {labels: '{alertname="KeelsonRenewalLate", instance="late"}', value: 1}
   - interval: 1m
     input_series:
+      - {series: 'keelson_agent_operations_total{type="Reboot", phase="Failed"}', values: 0+0x120 1+0x9}
+      - {series: 'keelson_agent_operations_total{type="Upgrade", phase="Failed"}', values: _x120 1+0x10}
+      - {series: 'keelson_agent_operations_total{type="Reconfigure", phase="Failed"}', values: 0+0x20 1+0x109}
+      - {series: 'keelson_agent_operations_total{type="RotateCA", phase="Failed"}', values: _x120 0+0x10}
+      - {series: 'keelson_agent_operations_total{type="RotateCA", phase="Canceled"}', values: _x120 1+0x10}
+    promql_expr_test:
+      - expr: count by (alertname, type) (ALERTS{alertstate="firing"})
+        eval_time: 125m
+        exp_samples:
+          - {labels: '{alertname="KeelsonOperationFailed", type="Reboot"}', value: 1}
+          - {labels: '{alertname="KeelsonOperationFailed", type="Upgrade"}', value: 1}
+  - interval: 1m
+    input_series:
       - {series: 'keelson_fencing_attempts_total{instance="healthy", result="success"}', values: 0+0x55 1+0x14}
       - {series: 'keelson_fencing_attempts_total{instance="healthy", result="failure"}', values: 0+0x20 1+0x49}
       - {series: 'keelson_task_last_success_timestamp_seconds{instance="healthy", task="fence lost nodes"}', values: 0+60x45 2700+0x24}
