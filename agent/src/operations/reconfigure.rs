@@ -8,7 +8,9 @@ use keelson_host::cluster::config_store::{NotApproved, Revision, StoredConfig};
 use keelson_host::cluster::nodes::{self, ClusterNode};
 use keelson_host::cluster::rollout::{affects, describe, restarts_daemons};
 use keelson_host::cluster::workloads::{self, ReadyReplicas};
-use keelson_host::cluster::{backup_record, config_history, config_objects, config_sealed, legacy, volume_backups};
+use keelson_host::cluster::{
+    backup_record, config_history, config_objects, config_reports, config_sealed, volume_backups,
+};
 use keelson_host::config::ClusterConfig;
 use keelson_host::config::nodes::NodeSettings;
 use keelson_host::node::services;
@@ -187,14 +189,9 @@ impl Procedure for ReconfigureProcedure<'_> {
         );
         let wanted = &stored.revision_for(name).id;
         let object = self.cluster.existing_node(name).await?;
-        // After a rollback to an older release, the NodeAgent's status is out of date.
         let agent = self.cluster.api.get_custom::<NodeAgentSpec>("", name).await?;
-        let agent = agent.filter(|_| !legacy::lacks_node_agent(&object));
-        let reports = [
-            agent.and_then(|agent| agent.status.configuration),
-            legacy::configuration(&object),
-        ];
-        let report = reports.into_iter().flatten().find(|report| report.revision == *wanted);
+        let reports = config_reports::of(&object, agent);
+        let report = reports.into_iter().find(|report| report.revision == *wanted);
         let report = report.context("the node did not respond; see `journalctl -u keelson-config` on it")?;
         report.error.map_or(Ok(()), |error| Err(Fatal(error).into()))
     }

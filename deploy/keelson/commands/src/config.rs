@@ -8,11 +8,11 @@ use anyhow::{Context, Result, bail, ensure};
 use keelson_api::node_operation::{OperationType, Phase};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_sealed::LostPart;
-use keelson_host::cluster::config_store::{self, NodeReport, NotApproved, Revision, StoredConfig};
+use keelson_host::cluster::config_store::{self, NotApproved, Revision, StoredConfig};
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::cluster::lease::{LeaseHeld, RolloutLease};
 use keelson_host::cluster::workloads::WorkloadsFlag;
-use keelson_host::cluster::{config_objects, config_staging, nodes, volume_backups};
+use keelson_host::cluster::{config_objects, config_reports, config_staging, nodes, volume_backups};
 use keelson_host::config::file::{self, ConfigFile};
 use keelson_host::config::{ClusterConfig, adopt, diff, schema};
 use keelson_host::node::host_state::HostState;
@@ -383,7 +383,7 @@ impl Cluster {
 
     /// Fails if a node that missed a rollout could not apply it later.
     async fn check_reports(&self) -> Result<()> {
-        for (name, report) in NodeReport::list(&self.api).await? {
+        for (name, report) in config_reports::list(&self.api).await? {
             if let Some(error) = report.error.filter(|_| report.revision == self.stored.current.id) {
                 bail!(
                     "node {name:?} could not apply the present configuration: {error:?}; to retry, run `systemctl restart keelson-config` on it"
@@ -396,7 +396,7 @@ impl Cluster {
     /// The overrides are comments, so that the output remains a valid file.
     fn print(&self) -> Result<()> {
         let stored = &self.current;
-        let reports = block_on(NodeReport::list(&self.api))??.into_iter();
+        let reports = block_on(config_reports::list(&self.api))??.into_iter();
         let mut overrides = BTreeMap::from_iter(reports.map(|(name, report)| (format!("on {name}"), report.overrides)));
         if let Some(node) = keelson_host::node::this_node().filter(|_| self.is_own_node) {
             let mut lines = files::overrides(&node, &local_revision()?.config)?;

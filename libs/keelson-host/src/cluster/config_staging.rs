@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use super::api::ApiClient;
-use super::config_store::{NodeReport, Revision, StoredConfig};
+use super::config_store::{Revision, StoredConfig};
 use super::rollout::{affects, describe, retry};
-use super::{config_objects, legacy, nodes};
+use super::{config_objects, config_reports, nodes};
 use crate::config::ClusterConfig;
 
 /// How long the API may be unavailable, such as during a leader election.
@@ -53,7 +53,7 @@ pub async fn check_nodes(api: &ApiClient, old: &ClusterConfig, new: &ClusterConf
             continue;
         }
         retry(AGENT_TIMEOUT, async || {
-            let report = nodes::get(api, name).await?.as_ref().and_then(legacy::configuration);
+            let report = config_reports::get(api, name).await?;
             report.with_context(|| {
                 format!(
                     "{name} does not follow the cluster configuration; upgrade it and run `keelson config enable` on it"
@@ -62,7 +62,7 @@ pub async fn check_nodes(api: &ApiClient, old: &ClusterConfig, new: &ClusterConf
         })
         .await?;
     }
-    for (name, report) in NodeReport::list(api).await? {
+    for (name, report) in config_reports::list(api).await? {
         ensure!(
             report.schema_level >= new.schema_level(),
             "{name} has a release that lacks some of these keys; upgrade it first"

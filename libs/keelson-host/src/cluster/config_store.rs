@@ -237,21 +237,6 @@ pub struct NodeReport {
     pub units: BTreeMap<String, diagnosis::UnitState>,
 }
 
-impl NodeReport {
-    /// With the names of their nodes.
-    pub async fn list(api: &ApiClient) -> Result<Vec<(String, Self)>> {
-        let nodes = api.list("/api/v1/nodes", "").await?;
-        Ok(nodes
-            .iter()
-            .filter_map(|node| Some((node["metadata"]["name"].as_str()?.to_owned(), Self::of(node)?)))
-            .collect())
-    }
-
-    pub fn of(node: &Value) -> Option<Self> {
-        serde_json::from_str(node["metadata"]["annotations"][diagnosis::REPORT_ANNOTATION].as_str()?).ok()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

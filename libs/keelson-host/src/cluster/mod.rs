@@ -5,6 +5,7 @@ pub mod backup_record;
 pub mod ca_rotation;
 pub mod config_history;
 pub mod config_objects;
+pub mod config_reports;
 pub mod config_resource;
 pub mod config_sealed;
 pub mod config_staging;
