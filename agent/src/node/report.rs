@@ -7,7 +7,7 @@ use anyhow::Result;
 use diagnosis::{REPORT_ANNOTATION, UnitState};
 use keelson_api::node_agent::NodeConfiguration;
 use keelson_host::cluster::api::is_not_found;
-use keelson_host::cluster::config_store::NodeReport;
+use keelson_host::cluster::legacy::NodeReport;
 use keelson_host::config::SCHEMA_LEVEL;
 use keelson_host::node::bundle::NodeDescription;
 use keelson_host::node::{client_as, files};

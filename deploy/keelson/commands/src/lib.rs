@@ -11,6 +11,7 @@ pub mod fencing;
 pub mod ingress;
 pub mod init_config;
 pub mod kubectl;
+mod legacy;
 pub mod manifests;
 pub mod member;
 pub mod operation;

@@ -6,17 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use api::Object;
-use api::core::v1::Node;
 use api::policy::v1::PodDisruptionBudget;
 use keelson_api::node_agent::NodeAgentSpec;
 use keelson_api::node_operation::{
     self as kind, COMMAND_ANNOTATION, NodeOperationSpec, NodeState, OperationType, Phase, Step,
 };
-use keelson_core::fleet::remote::Remote;
-use keelson_core::fleet::{SkipFlag, in_parallel};
+use keelson_core::fleet::SkipFlag;
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::ca_rotation::published_ca_bundle;
-use keelson_host::cluster::config_store::StoredConfig;
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::cluster::lease::RolloutLease;
 use keelson_host::cluster::nodes::{self, ClusterNode};
@@ -27,6 +23,7 @@ use keelson_host::node::{is_this_host, reboot};
 use keelson_host::system::{block_on, output};
 use serde_json::json;
 
+use crate::legacy::{due_older_nodes, partition_older, reboot_if_older};
 use crate::operation::{self, Operation};
 
 const COMMAND: &str = "node reboot";
@@ -260,12 +257,7 @@ impl Reboot<'_> {
     /// With --if-required, those that need a reboot. Also checks that SSH reaches the older ones.
     async fn due(&self, nodes: Vec<ClusterNode>) -> Result<Vec<ClusterNode>> {
         let Self { api, arguments } = *self;
-        let objects = nodes::list_objects(api).await?;
-        let is_older = |node: &ClusterNode| {
-            let is_it = |object: &&Node| object.name() == node.name;
-            objects.iter().find(is_it).is_some_and(legacy::lacks_node_agent)
-        };
-        let (older, mut due): (Vec<_>, Vec<_>) = nodes.into_iter().partition(is_older);
+        let (older, mut due) = partition_older(api, nodes).await?;
         if arguments.if_required {
             // The updates may have been installed a moment ago.
             tokio::time::sleep(reboot::CHECK_INTERVAL * 2).await;
@@ -282,30 +274,8 @@ impl Reboot<'_> {
             let mut required = required.await?.into_iter();
             due.retain(|_| required.next() == Some(true));
         }
-        let hosts = self.connect(&older).await?;
-        let required = in_parallel(&hosts, |host| {
-            Ok(!arguments.if_required || host.query(reboot::IS_REQUIRED_SCRIPT, "")?)
-        })?;
-        due.extend(
-            older
-                .into_iter()
-                .zip(required)
-                .filter_map(|(node, is_due)| is_due.then_some(node)),
-        );
+        due.extend(due_older_nodes(api, older, arguments.ssh.as_deref(), arguments.if_required).await?);
         Ok(due)
-    }
-
-    async fn connect(&self, nodes: &[ClusterNode]) -> Result<Vec<Remote>> {
-        if nodes.is_empty() {
-            return Ok(Vec::new());
-        }
-        let config = StoredConfig::read(self.api).await?.unwrap_or_default().current.config;
-        let ca_bundle = published_ca_bundle(self.api).await?;
-        in_parallel(nodes, |node| {
-            let remote = Remote::with_config(node, self.arguments.ssh.as_deref(), &config)?;
-            remote.probe(false)?.ensure_is_node(&node.name, &ca_bundle)?;
-            Ok(remote)
-        })
     }
 
     async fn print_plan(&self, nodes: &[ClusterNode]) -> Result<()> {
@@ -380,15 +350,7 @@ impl Reboot<'_> {
         };
         let mut node = nodes::list(self.api).await?;
         node.retain(|node| node.name == name);
-        if nodes::get(self.api, &name)
-            .await?
-            .as_ref()
-            .is_some_and(legacy::lacks_node_agent)
-        {
-            for host in self.connect(&node).await? {
-                host.run(&reboot::script(&action.boot_id)?, "")?;
-            }
-        }
+        reboot_if_older(self.api, &name, &node, self.arguments.ssh.as_deref(), &action.boot_id).await?;
         handled.insert(name);
         if node.iter().any(is_this_host) {
             output::line("this host is rebooting; follow the rest with `kubectl get nodeoperations`");

@@ -1,26 +1,23 @@
 //! `keelson pki rotate-ca`: has a NodeOperation rotate the CAs and the service account key.
 
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use keelson_api::node_operation::{NodeOperationSpec, OperationType, RotateCa, Stage};
-use keelson_core::fleet::remote::Remote;
 use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::ca_rotation;
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
-use keelson_host::cluster::lease::{HELD_VARIABLE, RolloutLease};
-use keelson_host::cluster::{ca_rotation, legacy, nodes};
+use keelson_host::cluster::lease::RolloutLease;
 use keelson_host::node::node_list::NodeList;
 use keelson_host::node::{CLUSTER_DIR, agent};
 use keelson_host::system::retry::retry_for;
 use keelson_host::system::{block_on, output};
 
+use crate::legacy::update_older_node;
 use crate::operation::{self, Operation};
 
 const COMMAND: &str = "pki rotate-ca";
-/// The command that brings a node up to the current stage.
-const RENEW_COMMAND: &str = "keelson pki renew --due";
 /// How long the API server may take to restart.
 const API_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -72,7 +69,8 @@ pub fn rotate(arguments: &RotateArguments) -> Result<()> {
         }
     };
     let mut answered = None;
-    let assist = async |operation: &Operation| update_older_node(&api, operation, arguments, &mut answered).await;
+    let assist =
+        async |operation: &Operation| update_older_node(&api, operation, arguments.ssh.as_deref(), &mut answered).await;
     let operation = block_on(operation::follow(&api, operation, assist))??;
     operation::check(&operation)?;
     match operation.status.stage.filter(|_| operation.status.has_ended()) {
@@ -101,48 +99,6 @@ fn own_client() -> Result<ApiClient> {
     );
     keelson_host::node::install::recover_credentials()?;
     keelson_host::node::administrator_client()
-}
-
-/// Stands in for the agent of an older node. Without SSH, it ends the operation, because the node's own renewal needs the
-/// rollout Lease. `answered` is the last request that this has carried out.
-async fn update_older_node(
-    api: &ApiClient,
-    operation: &Operation,
-    arguments: &RotateArguments,
-    answered: &mut Option<(String, String)>,
-) -> Result<ControlFlow<()>> {
-    let older_node = async {
-        let (name, action) = operation::current_action(api, operation).await.ok()??;
-        let object = nodes::get(api, &name).await.ok()??;
-        let request = Some((name.clone(), action.id));
-        if request == *answered || !legacy::lacks_node_agent(&object) {
-            return None;
-        }
-        let node = nodes::list(api)
-            .await
-            .ok()?
-            .into_iter()
-            .find(|node| node.name == name)?;
-        Some((node, request))
-    };
-    // After an error, as while an API server restarts, the next call tries again.
-    let Some((node, request)) = older_node.await else {
-        return Ok(ControlFlow::Continue(()));
-    };
-    *answered = request;
-    let Some(user) = &arguments.ssh else {
-        let canceled = operation::cancel(api, operation).await?;
-        operation::wait_until_ended(api, &canceled).await?;
-        output::line(format_args!(
-            "waiting for {}, which has an older release: run `{RENEW_COMMAND}` on it, or wait up to a day for its timer; then run this command again",
-            node.name
-        ));
-        return Ok(ControlFlow::Break(()));
-    };
-    Remote::for_node(&node, user)
-        .and_then(|(remote, _)| remote.show(&format!("{HELD_VARIABLE}=1 {RENEW_COMMAND}"), ""))
-        .context("cannot update a node; fix the problem, then run this command again")?;
-    Ok(ControlFlow::Continue(()))
 }
 
 fn print_copies_reminder() {

@@ -4,7 +4,7 @@
 //! if a rule of the ClusterRole names its digest. RBAC lets only those write a rule who hold its permission or may
 //! escalate, and only control-plane agents and a wildcard have this one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::Engine;
@@ -215,26 +215,6 @@ pub async fn grant_nodes(api: &ApiClient) -> Result<()> {
         api.upsert(&format!("{stem}bindings"), &reader, binding).await?;
     }
     Ok(())
-}
-
-/// What a node says about itself, in an annotation.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct NodeReport {
-    /// The revision that it last tried to apply.
-    pub revision: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
-    #[serde(default, rename = "schemaLevel")]
-    pub schema_level: u32,
-    /// Its files that were edited by hand.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub overrides: Vec<String>,
-    /// Whether its agent reports in a NodeAgent too. That of release 0.3.0 does not.
-    #[serde(default, rename = "nodeAgent")]
-    pub has_node_agent: bool,
-    /// For the diagnosis.
-    #[serde(skip_deserializing)]
-    pub units: BTreeMap<String, diagnosis::UnitState>,
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! What release 0.3.0 and earlier keep in place of NodeAgents and NodeOperations.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use api::Object;
@@ -10,7 +10,6 @@ use keelson_api::node_operation::Baseline;
 use serde::{Deserialize, Serialize};
 
 use super::api::ApiClient;
-use super::config_store::NodeReport;
 
 const REBOOT_RUN_PATH: &str = "/api/v1/namespaces/kube-system/configmaps/keelson-reboot";
 
@@ -40,6 +39,26 @@ impl From<StoredBaseline> for Baseline {
             ready_pod_uids: stored.ready_pod_uids,
         }
     }
+}
+
+/// What a node says about itself, in an annotation.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The revision that it last tried to apply.
+    pub revision: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    #[serde(default, rename = "schemaLevel")]
+    pub schema_level: u32,
+    /// Its files that were edited by hand.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overrides: Vec<String>,
+    /// Whether its agent reports in a NodeAgent too. That of release 0.3.0 does not.
+    #[serde(default, rename = "nodeAgent")]
+    pub has_node_agent: bool,
+    /// For the diagnosis.
+    #[serde(skip_deserializing)]
+    pub units: BTreeMap<String, diagnosis::UnitState>,
 }
 
 fn report(node: &Node) -> Option<NodeReport> {
