@@ -159,6 +159,11 @@ fn configuration_is_changed_with_kubectl_and_from_a_workstation() {
     wait_for(one, "ls /root/backups", "keelson");
     assert!(run(&workstation, &remote("diff -f cluster.yaml")).contains("- backup\n"));
     assert_fails(&workstation, &remote("get"), "only control plane nodes can decrypt");
+    let history = run(&workstation, &remote("history"));
+    assert!(
+        history.contains("~ backup: (changed)") && !history.contains("backup.keep"),
+        "{history}"
+    );
     run(
         &workstation,
         "echo 'extraArgs: {kube-scheduler: {no-such-flag: x}}' >>cluster.yaml",

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use keelson_api::node_operation::{OperationType, Phase};
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::config_sealed::LostPart;
+use keelson_host::cluster::config_sealed::{LostPart, SealedKeys};
 use keelson_host::cluster::config_store::{self, NotApproved, Revision, StoredConfig};
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::cluster::lease::{LeaseHeld, RolloutLease};
@@ -27,6 +27,8 @@ use super::operation::Operation;
 use super::{backup, config_resource, config_rollout, manifests, operation};
 
 const ROLLBACK: &str = "config rollback";
+const NOT_READABLE: &str =
+    "the cluster has no configuration that this user can read; run this command on a control plane node";
 /// Longer than a renewal of certificates holds the rollout Lease.
 const RENEWAL_WAIT: Duration = Duration::from_secs(120);
 
@@ -141,12 +143,18 @@ pub fn run(command: &ConfigCommand) -> Result<()> {
                 None => change("config apply", workloads, |cluster| check(file, Some(&cluster.current)))?,
             }
         }
-        ConfigCommand::History { revision, access } => {
-            let cluster = Cluster::open_with(access)?;
-            match revision {
-                None => block_on(cluster.print_history())?,
-                Some(_) => print_file(&cluster.earlier_file(*revision)?),
+        ConfigCommand::History { revision: None, access } => match access.workstation_client()? {
+            Some(api) => {
+                let stored = block_on(StoredConfig::read(&api))??.context(NOT_READABLE)?;
+                block_on(print_history(&api, &stored, false))?;
             }
+            None => {
+                let cluster = Cluster::open()?;
+                block_on(print_history(&cluster.api, &cluster.stored, true))?;
+            }
+        },
+        ConfigCommand::History { revision, access } => {
+            print_file(&Cluster::open_with(access)?.earlier_file(*revision)?)
         }
         ConfigCommand::Rollback {
             revision,
@@ -254,6 +262,44 @@ pub(crate) fn print_changes(changes: &[String]) {
     }
 }
 
+/// Without `can_decrypt`, it says of a sealed key only that it has changed.
+async fn print_history(api: &ApiClient, stored: &StoredConfig, can_decrypt: bool) {
+    if stored.history.is_empty() {
+        output::line("no change is on record");
+    }
+    let mut previous: Option<(ClusterConfig, &SealedKeys)> = None;
+    for entry in &stored.history {
+        let mark = if entry.revision == stored.current.id {
+            " (current)"
+        } else {
+            ""
+        };
+        output::line(format_args!("revision {}{mark}: {}", entry.number, entry.origin));
+        let config = if can_decrypt {
+            entry.load(api).await
+        } else {
+            entry.load_without_sealed_keys(api).await
+        };
+        let lines = match (&previous, &config) {
+            (_, Err(error)) => vec![format!("{error:#}")],
+            (Some((old, old_sealed)), Ok(new)) => {
+                let mut lines = diff::lines(old, new);
+                if !can_decrypt {
+                    let changed = entry.sealed.changed_since(old_sealed);
+                    lines.extend(changed.iter().map(|key| format!("~ {key}: (changed)")));
+                }
+                lines
+            }
+            (None, Ok(_)) => Vec::new(),
+        };
+        lines.iter().for_each(|line| output::line(format_args!("  {line}")));
+        previous = config.ok().map(|config| (config, &entry.sealed));
+    }
+    if stored.next.is_some() {
+        output::line("a further change is unfinished");
+    }
+}
+
 struct Cluster {
     api: ApiClient,
     stored: StoredConfig,
@@ -328,9 +374,7 @@ impl Cluster {
             let is_stored = stored.is_some();
             let stored = match stored {
                 Some(stored) => stored,
-                None if !is_own_node => bail!(
-                    "the cluster has no configuration that this user can read; run this command on a control plane node"
-                ),
+                None if !is_own_node => bail!(NOT_READABLE),
                 None => StoredConfig::new(local_revision()?, config_store::approved_digests(&api).await?),
             };
             let mut lost = BTreeMap::new();
@@ -423,32 +467,6 @@ impl Cluster {
             bail!("the key `{key}` is missing from this output: {error}");
         }
         Ok(())
-    }
-
-    async fn print_history(&self) {
-        if self.stored.history.is_empty() {
-            output::line("no change is on record");
-        }
-        let mut previous = None;
-        for entry in &self.stored.history {
-            let mark = if entry.revision == self.stored.current.id {
-                " (current)"
-            } else {
-                ""
-            };
-            output::line(format_args!("revision {}{mark}: {}", entry.number, entry.origin));
-            let config = entry.load(&self.api).await;
-            let lines = match (&previous, &config) {
-                (_, Err(error)) => vec![format!("{error:#}")],
-                (Some(old), Ok(new)) => diff::lines(old, new),
-                (None, Ok(_)) => Vec::new(),
-            };
-            lines.iter().for_each(|line| output::line(format_args!("  {line}")));
-            previous = config.ok();
-        }
-        if self.stored.next.is_some() {
-            output::line("a further change is unfinished");
-        }
     }
 
     fn earlier_file(&self, number: Option<usize>) -> Result<String> {

@@ -33,6 +33,12 @@ fn secret_name(number: usize) -> String {
 
 impl HistoryEntry {
     pub async fn load(&self, api: &ApiClient) -> Result<ClusterConfig> {
+        let config = self.load_without_sealed_keys(api).await?;
+        self.sealed.load_into(api, config).await
+    }
+
+    /// Needs no encryption key.
+    pub async fn load_without_sealed_keys(&self, api: &ApiClient) -> Result<ClusterConfig> {
         let name = secret_name(self.number);
         let secret = api.get_optional(&format!("{SECRETS}/{name}")).await?;
         let bytes = STANDARD.decode(secret["data"]["config"].as_str().unwrap_or_default())?;
@@ -43,7 +49,7 @@ impl HistoryEntry {
         );
         let (config, _salt): (_, String) =
             serde_json::from_slice(&bytes).context("the revision is from a newer release")?;
-        self.sealed.load_into(api, config).await
+        Ok(config)
     }
 }
 

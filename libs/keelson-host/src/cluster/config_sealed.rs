@@ -53,6 +53,18 @@ impl SealedKeys {
         })
     }
 
+    /// The keys that differ from `earlier`. The digests tell, because an unchanged value keeps its parts.
+    pub fn changed_since(&self, earlier: &Self) -> Vec<&'static str> {
+        let keys = [
+            ("backup", self.backup != earlier.backup),
+            ("fencing", self.fencing != earlier.fencing),
+            ("manifests", self.manifests != earlier.manifests),
+        ];
+        keys.into_iter()
+            .filter_map(|(key, has_changed)| has_changed.then_some(key))
+            .collect()
+    }
+
     /// Stores those of `config`, reusing what is unchanged.
     pub async fn updated(&self, api: &ApiClient, config: &ClusterConfig) -> Result<Self> {
         Ok(Self {
