@@ -16,7 +16,7 @@ use keelson_api::cluster_configuration::{
     ClusterConfigurationSpec, EXPORTED_ANNOTATION, READY, REQUEST_ANNOTATION, Request, State,
 };
 use keelson_api::node_operation::{NodeOperationSpec, OPERATOR_ANNOTATION, OperationType, Reconfigure};
-use keelson_host::cluster::api::{ApiClient, is_already_exists};
+use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::cluster::config_resource::{self, ClusterConfiguration};
 use keelson_host::cluster::config_store::{Revision, StoredConfig, random_hex};
 use keelson_host::cluster::{config_objects, config_sealed};
@@ -108,7 +108,7 @@ impl Controller {
             }
             Err(error) => {
                 // Another agent was faster.
-                if !is_already_exists(&error) && !error.downcast_ref().is_some_and(client::Error::is_conflict) {
+                if status_code(&error) != Some(409) && !error.downcast_ref().is_some_and(client::Error::is_conflict) {
                     self.failures.failed(&format_args!("{error:#}"));
                 }
                 Action::RequeueAfter(backoff.next_delay())

@@ -50,6 +50,8 @@ pub enum ApiCredentials<'a> {
 #[error("{message}")]
 pub(crate) struct ApiStatusError {
     pub code: u16,
+    /// Empty unless the body is a `Status`.
+    pub reason: String,
     pub message: String,
     pub body: Vec<u8>,
 }
@@ -67,9 +69,10 @@ pub fn advise_if_unreachable(error: anyhow::Error) -> anyhow::Error {
     anyhow!("{error:#}; check the kubeconfig's server, and run `keelson status` on a control plane node")
 }
 
-/// Whether an error is a 409 response.
+/// Whether an object of that name exists. Other conflicts have the same status code, but another reason.
 pub fn is_already_exists(error: &anyhow::Error) -> bool {
-    status_code(error) == Some(409)
+    let response = error.downcast_ref::<ApiStatusError>();
+    response.is_some_and(|response| response.reason == "AlreadyExists")
 }
 
 /// The HTTP status of an error, if there was a response.
@@ -483,6 +486,7 @@ fn status_error(code: u16, body: &[u8]) -> ApiStatusError {
     let message = status["message"].as_str().map(str::to_owned);
     ApiStatusError {
         code,
+        reason: status["reason"].as_str().unwrap_or_default().to_owned(),
         body: body.to_vec(),
         message: message.unwrap_or_else(|| format!("{code}: {}", String::from_utf8_lossy(body).trim())),
     }
@@ -521,6 +525,18 @@ mod tests {
         let errors = std::cell::RefCell::new(vec![starting()]);
         let attempt = |_| std::future::ready(errors.borrow_mut().pop().map_or(Ok(()), Err));
         assert!(patient.on_any_server(attempt).await.is_err());
+    }
+
+    #[test]
+    fn only_one_kind_of_conflict_means_that_the_object_exists() {
+        for (body, expected) in [
+            (r#"{"reason": "AlreadyExists"}"#, true),
+            (r#"{"reason": "Conflict"}"#, false),
+            ("a proxy's page", false),
+        ] {
+            let error = anyhow::Error::new(status_error(409, body.as_bytes()));
+            assert_eq!(is_already_exists(&error), expected, "{body}");
+        }
     }
 
     #[test]
