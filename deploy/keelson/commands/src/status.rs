@@ -4,6 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use api::Object;
+use api::coordination::v1::Lease;
+use api::core::v1::Node;
 use diagnosis::{Check, Health, Problem, Report, Scope};
 use jiff::Timestamp;
 use keelson_api::names::ENFORCE_DRA_AUTHORIZATION;
@@ -20,7 +23,7 @@ use keelson_host::node::install::CONFIG_DIR;
 use keelson_host::node::node_list::NodeList;
 use keelson_host::node::{CLUSTER_DIR, files, library_updates, preflight, units, unused_volumes};
 use keelson_host::system::{block_on, host, output, report, unit_properties};
-use serde_json::{Value, json};
+use serde_json::json;
 use time::OffsetDateTime;
 
 use super::backup::record;
@@ -371,14 +374,14 @@ async fn report_clock_skew(node_list: &NodeList, cluster_nodes: &[ClusterNode]) 
     let list = async || {
         node_list
             .api()?
-            .list("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases", "")
+            .list_readable::<Lease>("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases", "")
             .await
     };
     let earlier = list().await.unwrap_or_default();
-    let is_ready = |lease: &&Value| {
+    let is_ready = |lease: &&Lease| {
         cluster_nodes
             .iter()
-            .any(|node| node.is_ready && lease["metadata"]["name"] == node.name)
+            .any(|node| node.is_ready && lease.name() == node.name)
     };
     if !earlier
         .iter()
@@ -399,12 +402,10 @@ async fn report_clock_skew(node_list: &NodeList, cluster_nodes: &[ClusterNode]) 
     wrong.len()
 }
 
-fn clock_skew_warning(lease: &Value, now: Timestamp) -> Option<String> {
-    let renewed: Timestamp = lease["spec"]["renewTime"].as_str()?.parse().ok()?;
-    let (name, ahead) = (
-        lease["metadata"]["name"].as_str()?,
-        renewed.duration_since(now).as_secs(),
-    );
+fn clock_skew_warning(lease: &Lease, now: Timestamp) -> Option<String> {
+    let renewed = lease.spec.as_ref()?.renew_time.as_ref()?.0;
+    let name = lease.name();
+    let ahead = renewed.duration_since(now).as_secs();
     let (minutes, side) = ((ahead.abs() + 30) / 60, if ahead > 0 { "ahead of" } else { "behind" });
     (ahead.abs() > MAX_CLOCK_SKEW_SECONDS).then(|| {
         format!("the clock of {name} is {minutes} minutes {side} this host's: run `timedatectl set-ntp true` on both")
@@ -510,17 +511,14 @@ async fn report_backups(node_list: &NodeList) -> usize {
 }
 
 async fn report_nodes(node_list: &NodeList, cluster_nodes: &[ClusterNode]) -> usize {
-    let objects = async { node_list.api()?.get("/api/v1/nodes").await };
+    let objects = async { node_list.api()?.list_readable::<Node>("/api/v1/nodes", "").await };
     let objects = objects.await.unwrap_or_default();
     for node in cluster_nodes {
         let state = if node.is_ready { "ready" } else { "not ready" };
-        let mut objects = objects["items"].as_array().into_iter().flatten();
-        let object = objects.find(|object| object["metadata"]["name"] == node.name);
-        let [version, architecture] = ["kubeletVersion", "architecture"].map(|field| {
-            object
-                .and_then(|object| object["status"]["nodeInfo"][field].as_str())
-                .unwrap_or_default()
-        });
+        let object = objects.iter().find(|object| object.name() == node.name);
+        let info = object.and_then(|object| object.status.as_ref()?.node_info.as_ref());
+        let version = info.map_or("", |info| info.kubelet_version.as_str());
+        let architecture = info.map_or("", |info| info.architecture.as_str());
         let (name, address) = (&node.name, node.address);
         output::line(format_args!(
             "  {name:<26} {address:<22} {state:<10} {} {}",
@@ -594,7 +592,8 @@ mod tests {
             ("12:59:55", Some("b is 60 minutes ahead")),
             ("11:50:00", Some("b is 10 minutes behind")),
         ] {
-            let lease = serde_json::json!({"metadata": {"name": "b"}, "spec": {"renewTime": format!("2026-01-01T{time}.000000Z")}});
+            let spec = json!({"renewTime": format!("2026-01-01T{time}.000000Z")});
+            let lease = Lease::from_value(json!({"metadata": {"name": "b"}, "spec": spec})).unwrap();
             let warning = clock_skew_warning(&lease, "2026-01-01T12:00:00Z".parse().unwrap());
             assert_eq!(warning.is_some(), expected.is_some(), "{warning:?}");
             assert!(

@@ -4,7 +4,7 @@ use std::fmt;
 
 use anyhow::{Context, Result, ensure};
 use api::Object as _;
-use api::core::v1::{PersistentVolume, Pod};
+use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use local_volumes::restore::RestoreRequest;
 use local_volumes::{JsonAnnotation, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 use serde_json::{Value, json};
@@ -93,13 +93,16 @@ impl LocalVolume {
     pub async fn of_claim(api: &ApiClient, name: &ClaimName) -> Result<Self> {
         let claim = name.get(api).await?;
         ensure!(!claim.is_null(), "the PersistentVolumeClaim {name} does not exist");
-        let volume_name = claim["spec"]["volumeName"]
-            .as_str()
+        let claim = PersistentVolumeClaim::from_value(claim)?;
+        let volume_name = claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volume_name.as_deref())
             .filter(|name| RepositoryPath::is_segment(name));
         let volume_name = volume_name.with_context(|| format!("the PersistentVolumeClaim {name} has no volume yet"))?;
         let volume = api.get_optional(&format!("{VOLUMES}/{volume_name}")).await?;
         // A tenant can name any volume in a claim, so only the volume's side proves the binding.
-        let volume = Self::from_object(volume).filter(|volume| claim["metadata"]["uid"] == *volume.repository.uid);
+        let volume = Self::from_object(volume).filter(|volume| claim.uid() == volume.repository.uid);
         volume.with_context(|| format!("the PersistentVolumeClaim {name} is not bound to a volume of {PROVISIONER}"))
     }
 

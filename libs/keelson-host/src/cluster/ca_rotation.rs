@@ -4,12 +4,15 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use api::Object;
+use api::core::v1::{ConfigMap, Secret};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::api::ApiClient;
 use super::sealed;
+use super::typed::secret_value;
 use crate::pki::rotation::{CaRotation, RotationStage, SharedKeyFiles};
 
 const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
@@ -28,27 +31,27 @@ pub fn sealing_key(pki: &Path) -> Result<String> {
 /// The rotation in progress, if any.
 pub async fn read(api: &ApiClient, key: &str) -> Result<Option<CaRotation>> {
     let secret = read_secret(api).await?;
-    (!secret.is_null()).then(|| open(&secret, key)).transpose()
+    secret.map(|secret| open(&secret, key)).transpose()
 }
 
 /// Needs no key.
 pub async fn is_in_progress(api: &ApiClient) -> Result<bool> {
-    Ok(!read_secret(api).await?.is_null())
+    Ok(read_secret(api).await?.is_some())
 }
 
-async fn read_secret(api: &ApiClient) -> Result<Value> {
-    api.get_optional(&format!("{SECRETS_PATH}/{SECRET_NAME}")).await
+async fn read_secret(api: &ApiClient) -> Result<Option<Secret>> {
+    api.get_object(&format!("{SECRETS_PATH}/{SECRET_NAME}")).await
 }
 
-fn open(secret: &Value, key: &str) -> Result<CaRotation> {
+fn open(secret: &Secret, key: &str) -> Result<CaRotation> {
     let wrong = || {
         format!(
             "Secret kube-system/{SECRET_NAME} was not written by `keelson pki rotate-ca` or cannot be decrypted here; it may hold the only copy of the new CA, so run the command on another control plane node, and save the Secret before you delete it"
         )
     };
     let read = || {
-        let sealed = STANDARD.decode(secret["data"][SEALED_DATA_KEY].as_str().unwrap_or_default())?;
-        let files = sealed::open(&sealed, key)?;
+        let sealed = secret_value(secret, SEALED_DATA_KEY).unwrap_or_default();
+        let files = sealed::open(sealed, key)?;
         anyhow::Ok(serde_json::from_str(
             files.get(STATE_FILE_NAME).map_or("", String::as_str),
         )?)
@@ -69,14 +72,12 @@ pub async fn create(api: &ApiClient, key: &str, change: &CaRotation) -> Result<(
 
 /// Fails unless `expected` is still stored.
 pub async fn advance(api: &ApiClient, key: &str, expected: &CaRotation, stage: RotationStage) -> Result<()> {
-    let secret = read_secret(api).await?;
-    ensure!(
-        !secret.is_null() && open(&secret, key)? == *expected,
-        "another agent has advanced the rotation"
-    );
+    const ADVANCED: &str = "another agent has advanced the rotation";
+    let secret = read_secret(api).await?.context(ADVANCED)?;
+    ensure!(open(&secret, key)? == *expected, ADVANCED);
     let mut change = expected.clone();
     change.stage = stage;
-    let metadata = json!({"resourceVersion": secret["metadata"]["resourceVersion"]});
+    let metadata = json!({"resourceVersion": secret.resource_version()});
     let patch = json!({"metadata": metadata, "data": sealed_data(&change, key)?});
     api.patch(&format!("{SECRETS_PATH}/{SECRET_NAME}"), &patch)
         .await
@@ -92,8 +93,8 @@ const ROOT_CA_PATH: &str = "/api/v1/namespaces/kube-public/configmaps/kube-root-
 
 /// The CA bundle that the cluster publishes.
 pub async fn published_ca_bundle(api: &ApiClient) -> Result<String> {
-    let shown = api.get(ROOT_CA_PATH).await?;
-    Ok(shown["data"]["ca.crt"].as_str().unwrap_or_default().to_owned())
+    let shown = ConfigMap::from_value(api.get(ROOT_CA_PATH).await?)?;
+    Ok(shown.data.unwrap_or_default().remove("ca.crt").unwrap_or_default())
 }
 
 /// The shared control plane keys of a rotation in progress, read with the credentials in `pki`.

@@ -40,8 +40,7 @@ impl HistoryEntry {
     /// Needs no encryption key.
     pub async fn load_without_sealed_keys(&self, api: &ApiClient) -> Result<ClusterConfig> {
         let name = secret_name(self.number);
-        let secret = api.get_optional(&format!("{SECRETS}/{name}")).await?;
-        let bytes = STANDARD.decode(secret["data"]["config"].as_str().unwrap_or_default())?;
+        let bytes = api.get_secret_value(&format!("{SECRETS}/{name}"), "config").await?;
         ensure!(
             digest(&bytes) == self.digest,
             "revision {} is lost, because the Secret kube-system/{name} was changed or deleted",

@@ -1,11 +1,14 @@
 //! The API objects that follow the configuration: ConfigMaps, default objects, and the labels and taints of Nodes.
 
 use anyhow::Result;
+use api::Object;
+use api::core::v1::{ConfigMap, Node, Service};
 use keelson_api::names::SERVICE_PROXY_ANNOTATION;
 use serde_json::{Map, json};
 
 use super::api::ApiClient;
 use super::load_balancing::{API_KEY, SERVICES_KEY};
+use super::typed::readable_items;
 use crate::config::nodes::NodeSettings;
 use crate::config::{ACME_KEYS, ClusterConfig};
 
@@ -21,8 +24,9 @@ pub const LABELED: &str = "keelson.dev/labeled";
 /// `config` with the present contents of the ConfigMaps, which can also be edited directly.
 pub async fn with_config_maps(api: &ApiClient, config: &ClusterConfig) -> Result<ClusterConfig> {
     let mut live = config.clone();
-    let addresses = api.get_optional(&format!("{CONFIG_MAPS}/load-balancing")).await?;
-    let text = |key: &str| addresses["data"][key].as_str().unwrap_or_default().trim();
+    let addresses: Option<ConfigMap> = api.get_object(&format!("{CONFIG_MAPS}/load-balancing")).await?;
+    let addresses = addresses.and_then(|config_map| config_map.data).unwrap_or_default();
+    let text = |key: &str| addresses.get(key).map_or("", |text| text.trim());
     live.api.virtual_address = text(API_KEY).parse().ok();
     if config.components.load_balancer {
         live.load_balancer.pools = text(SERVICES_KEY)
@@ -31,11 +35,12 @@ pub async fn with_config_maps(api: &ApiClient, config: &ClusterConfig) -> Result
             .map(String::from)
             .collect();
     }
-    let acme = api.get_optional(&format!("{CONFIG_MAPS}/acme")).await?;
+    let acme: Option<ConfigMap> = api.get_object(&format!("{CONFIG_MAPS}/acme")).await?;
+    let settings = acme.as_ref().and_then(|acme| acme.data.as_ref());
     let values = ACME_KEYS
         .iter()
-        .filter_map(|(key, name)| Some((key.to_string(), acme["data"][name].as_str()?.to_owned())));
-    live.acme = (config.components.gateway && !acme.is_null()).then_some(serde_json::from_value(values.collect())?);
+        .filter_map(|(key, name)| Some((key.to_string(), settings?.get(*name)?.clone())));
+    live.acme = (config.components.gateway && acme.is_some()).then_some(serde_json::from_value(values.collect())?);
     Ok(live)
 }
 
@@ -122,9 +127,12 @@ async fn remove_class(api: &ApiClient, path: &str, mark: &str) -> Result<()> {
 
 async fn update_dns_service(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
     let path = format!("{KUBE_SYSTEM}/services/kube-dns");
-    let service = api.get_optional(&path).await?;
+    let Some(service) = api.get_object::<Service>(&path).await? else {
+        return Ok(());
+    };
+    let selector = service.spec.and_then(|spec| spec.selector);
     // With a selector, the Service belongs to another DNS server.
-    if service.is_null() || service["spec"]["selector"].is_object() {
+    if selector.is_some_and(|selector| !selector.is_empty()) {
         return Ok(());
     }
     if !config.components.dns {
@@ -152,12 +160,8 @@ pub async fn update_node(api: &ApiClient, name: &str, old: &NodeSettings, new: &
 /// Labels the nodes that have joined since the last call. A kubelet may not give itself labels such as its role.
 pub async fn label_new_nodes(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
     let nodes = api.get(&format!("/api/v1/nodes?labelSelector=%21{LABELED}")).await?;
-    for name in nodes["items"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|node| node["metadata"]["name"].as_str())
-    {
+    for node in readable_items::<Node>(&nodes) {
+        let name = node.name();
         let mut labels = NodeSettings::new(config, name, false).labels;
         labels.insert(LABELED.into(), "true".into());
         api.patch(

@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 use std::io::{BufReader, Write};
 
 use anyhow::{Context, Result, ensure};
+use api::Object;
+use api::core::v1::Secret;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use flate2::Compression;
@@ -94,8 +96,7 @@ impl SealedValue {
         let mut encrypted = Vec::new();
         for expected in &self.0 {
             let name = secret_name(expected);
-            let secret = api.get_optional(&format!("{SECRETS}/{name}")).await?;
-            let part = STANDARD.decode(secret["data"]["part"].as_str().unwrap_or_default())?;
+            let part = api.get_secret_value(&format!("{SECRETS}/{name}"), "part").await?;
             ensure!(digest(&part) == *expected, LostPart(name));
             encrypted.extend(part);
         }
@@ -146,8 +147,9 @@ pub async fn collect_garbage(api: &ApiClient, stored: &StoredConfig) -> Result<(
         .flat_map(|keys| [&keys.backup, &keys.fencing, &keys.manifests])
         .flat_map(|value| &value.0);
     let used = BTreeSet::from_iter(digests.map(|digest| secret_name(digest)));
-    for secret in api.list(SECRETS, PART_LABEL).await? {
-        if let Some(name) = secret["metadata"]["name"].as_str().filter(|name| !used.contains(*name)) {
+    for secret in api.list_readable::<Secret>(SECRETS, PART_LABEL).await? {
+        let name = secret.name();
+        if !used.contains(name) {
             api.delete(&format!("{SECRETS}/{name}")).await?;
         }
     }

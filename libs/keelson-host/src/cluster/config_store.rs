@@ -143,8 +143,7 @@ impl StoredConfig {
     pub async fn read(api: &ApiClient) -> Result<Option<Self>> {
         let mut digests = approved_digests(api).await?;
         while !digests.is_empty() {
-            let secret = api.get_optional(&format!("{SECRETS}/{SECRET}")).await?;
-            let bytes = STANDARD.decode(secret["data"]["state"].as_str().unwrap_or_default())?;
+            let bytes = api.get_secret_value(&format!("{SECRETS}/{SECRET}"), "state").await?;
             if digests.contains(&digest(&bytes)) {
                 let stored = serde_json::from_slice(&bytes)
                     .context("the cluster configuration is from a newer release; upgrade this node")?;

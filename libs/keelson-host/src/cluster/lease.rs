@@ -7,6 +7,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use api::Object;
+use api::coordination::v1::{Lease, LeaseSpec};
 use client::TypedObject;
 use keelson_api::node_operation::{COMMAND_ANNOTATION, NodeOperationSpec, OPERATOR_ANNOTATION};
 use serde_json::{Value, json};
@@ -53,15 +55,15 @@ pub enum Attempt {
 /// Measures how long the Lease has not been renewed.
 #[derive(Default)]
 pub struct LeaseObserver {
-    last: Option<(Value, Instant)>,
+    last: Option<(Option<LeaseSpec>, Instant)>,
     unchanged_for: Duration,
 }
 
 impl LeaseObserver {
-    fn observe(&mut self, spec: &Value, now: Instant) -> Duration {
-        self.unchanged_for = match self.last.replace((spec.clone(), now)) {
+    fn observe(&mut self, lease: &Lease, now: Instant) -> Duration {
+        self.unchanged_for = match self.last.replace((lease.spec.clone(), now)) {
             // A longer gap is an outage, in which the holder could not renew either.
-            Some((previous, then)) if previous == *spec => self.unchanged_for + RENEW_INTERVAL.min(now - then),
+            Some((previous, then)) if previous == lease.spec => self.unchanged_for + RENEW_INTERVAL.min(now - then),
             _ => Duration::ZERO,
         };
         self.unchanged_for
@@ -122,9 +124,9 @@ impl RolloutLease {
     ) -> Result<Attempt> {
         let holder = holder_for(operation);
         let previous = block_on(read(api))??;
-        let unchanged_for = observer.observe(&previous["spec"], Instant::now());
+        let unchanged_for = observer.observe(&previous, Instant::now());
         // A process that has lost its turn may not have managed to release the Lease.
-        let is_own = previous["metadata"]["annotations"][PROCESS_ANNOTATION] == own_process()?;
+        let is_own = annotation(&previous, PROCESS_ANNOTATION) == Some(own_process()?.as_str());
         if let Some(other) = running_holder(&previous, &boot_prefix()?).filter(|_| !is_own && unchanged_for <= DURATION)
         {
             return Ok(Attempt::Held(other));
@@ -138,7 +140,7 @@ impl RolloutLease {
         api: &ApiClient,
         holder: &str,
         operation: Option<&str>,
-        previous: &Value,
+        previous: &Lease,
         timeout: Duration,
     ) -> Result<Option<Self>> {
         let process = own_process()?;
@@ -192,8 +194,18 @@ fn now() -> String {
     format!("{:.6}", jiff::Timestamp::now())
 }
 
-async fn read(api: &ApiClient) -> Result<Value> {
-    api.get_optional(&format!("{LEASES}/{NAME}")).await
+/// Empty if it does not exist.
+async fn read(api: &ApiClient) -> Result<Lease> {
+    let lease: Option<Lease> = api.get_object(&format!("{LEASES}/{NAME}")).await?;
+    Ok(lease.unwrap_or_default())
+}
+
+fn annotation<'a>(lease: &'a Lease, key: &str) -> Option<&'a str> {
+    lease.annotations().get(key).map(String::as_str)
+}
+
+fn holder_identity(lease: &Lease) -> Option<&str> {
+    lease.spec.as_ref()?.holder_identity.as_deref()
 }
 
 /// Whether a command is renewing the Lease. If its holder has died on another host, that takes the Lease's duration.
@@ -221,25 +233,25 @@ fn boot_prefix() -> Result<String> {
 }
 
 /// Fails with 409 if the Lease has changed since `previous`.
-async fn write(api: &ApiClient, previous: &Value, mut lease: Value) -> Result<()> {
-    if previous.is_null() {
+async fn write(api: &ApiClient, previous: &Lease, mut lease: Value) -> Result<()> {
+    if previous.resource_version().is_empty() {
         return api.create(LEASES, &lease).await.map(drop);
     }
-    lease["metadata"]["resourceVersion"] = previous["metadata"]["resourceVersion"].clone();
+    lease["metadata"]["resourceVersion"] = previous.resource_version().into();
     api.patch(&format!("{LEASES}/{NAME}"), &lease).await.map(drop)
 }
 
 /// Returns false if the Lease is no longer this process's.
 async fn update_own(api: &ApiClient, process: &str, spec: Value) -> Result<bool> {
     let lease = read(api).await?;
-    if lease["metadata"]["annotations"][PROCESS_ANNOTATION] != process {
+    if annotation(&lease, PROCESS_ANNOTATION) != Some(process) {
         return Ok(false);
     }
     write(api, &lease, json!({"spec": spec})).await.map(|()| true)
 }
 
 /// Looks for a renewal instead of comparing timestamps, because the hosts' clocks may differ.
-async fn wait_until_free(api: &ApiClient, own_boot: &str, deadline: Instant) -> Result<Value> {
+async fn wait_until_free(api: &ApiClient, own_boot: &str, deadline: Instant) -> Result<Lease> {
     let mut lease = retry(OUTAGE_TIMEOUT.min(deadline - Instant::now()), async || read(api).await).await?;
     // Without the time of outages, in which the holder cannot renew.
     let mut unchanged_for = Duration::ZERO;
@@ -257,7 +269,7 @@ async fn wait_until_free(api: &ApiClient, own_boot: &str, deadline: Instant) -> 
         tokio::time::sleep(RENEW_INTERVAL).await;
         unchanged_for += RENEW_INTERVAL;
         let current = retry(OUTAGE_TIMEOUT, async || read(api).await).await?;
-        if current["spec"] != lease["spec"] && holder_to_wait_for(&current, own_boot).is_some() {
+        if current.spec != lease.spec && holder_to_wait_for(&current, own_boot).is_some() {
             ensure!(Instant::now() < deadline, LeaseHeld(holder));
             unchanged_for = Duration::ZERO;
         }
@@ -267,9 +279,9 @@ async fn wait_until_free(api: &ApiClient, own_boot: &str, deadline: Instant) -> 
 }
 
 /// For a command, with how long the Lease lasts without a renewal.
-fn holder_to_wait_for(lease: &Value, own_boot: &str) -> Option<(String, Duration)> {
-    let operation = lease["metadata"]["annotations"][OPERATION_ANNOTATION].as_str();
-    let holder = lease["spec"]["holderIdentity"].as_str()?;
+fn holder_to_wait_for(lease: &Lease, own_boot: &str) -> Option<(String, Duration)> {
+    let operation = annotation(lease, OPERATION_ANNOTATION);
+    let holder = holder_identity(lease)?;
     // Older commands leave the annotation as it is.
     match operation.filter(|name| !name.is_empty() && holder.contains(name)) {
         Some(_) => Some((holder.escape_debug().to_string(), DURATION + AGENTS_FIRST)),
@@ -278,12 +290,12 @@ fn holder_to_wait_for(lease: &Value, own_boot: &str) -> Option<(String, Duration
 }
 
 /// `None` if the Lease is released, or its holder ran on this host and has ended.
-fn running_holder(lease: &Value, own_boot: &str) -> Option<String> {
-    let process = lease["metadata"]["annotations"][PROCESS_ANNOTATION].as_str();
+fn running_holder(lease: &Lease, own_boot: &str) -> Option<String> {
+    let process = annotation(lease, PROCESS_ANNOTATION);
     let has_ended = process
         .and_then(|process| process.strip_prefix(own_boot))
         .is_some_and(|pid| !Path::new("/proc").join(pid).exists());
-    let holder = lease["spec"]["holderIdentity"].as_str().filter(|_| !has_ended)?;
+    let holder = holder_identity(lease).filter(|_| !has_ended)?;
     Some(holder.escape_debug().to_string())
 }
 
@@ -295,7 +307,9 @@ mod tests {
     fn outage_does_not_count_toward_the_expiry() {
         let (mut observer, start) = (LeaseObserver::default(), Instant::now());
         for (second, renewal, expected) in [(0, 1, 0), (1, 1, 1), (2, 1, 2), (100, 1, 4), (101, 2, 0)] {
-            let unchanged_for = observer.observe(&json!(renewal), start + Duration::from_secs(second));
+            let spec = json!({"renewTime": format!("2027-01-01T00:00:00.00000{renewal}Z")});
+            let lease = Lease::from_value(json!({"spec": spec})).unwrap();
+            let unchanged_for = observer.observe(&lease, start + Duration::from_secs(second));
             assert_eq!(unchanged_for.as_secs(), expected, "{second}");
         }
     }

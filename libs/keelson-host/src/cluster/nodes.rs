@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail, ensure};
-use api::core::v1::Node;
+use api::Object;
+use api::core::v1::{Endpoints, Node};
 use serde_json::Value;
 
 use super::api::{ApiClient, percent_encode};
+use super::typed::{read_tolerantly, readable_items};
 
 /// Where running API servers publish their addresses.
 pub const API_ENDPOINTS_PATH: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
@@ -28,6 +30,19 @@ pub struct ClusterNode {
 }
 
 impl ClusterNode {
+    /// `None` until the node has reported an internal IP.
+    fn from_object(node: &Node) -> Option<Self> {
+        let addresses = node.status.as_ref()?.addresses.as_ref()?;
+        let internal = addresses.iter().find(|address| address.type_ == "InternalIP")?;
+        Some(Self {
+            name: node.name().to_owned(),
+            address: internal.address.parse().ok()?,
+            control_plane: node.labels().contains_key(CONTROL_PLANE_LABEL),
+            is_ready: is_ready(node),
+            is_silent: condition(node, "Ready") == Some("Unknown"),
+        })
+    }
+
     /// The address of its API server, if it runs one.
     pub fn server(&self) -> String {
         SocketAddr::new(self.address, 6443).to_string()
@@ -67,23 +82,8 @@ pub async fn list(api: &ApiClient) -> Result<Vec<ClusterNode>> {
 /// server's endpoint while it runs.
 pub fn parse_nodes(nodes: &Value, endpoints: &Value) -> Vec<ClusterNode> {
     let servers = servers(endpoints);
-    let node = |node: &Value| {
-        let status = |field: &str| node["status"][field].as_array().cloned().unwrap_or_default();
-        let internal = status("addresses").into_iter().find(|a| a["type"] == "InternalIP")?;
-        let address: IpAddr = internal["address"].as_str()?.parse().ok()?;
-        let conditions = status("conditions");
-        let ready = conditions.iter().find(|condition| condition["type"] == "Ready");
-        let ready = ready.and_then(|ready| ready["status"].as_str());
-        Some(ClusterNode {
-            name: node["metadata"]["name"].as_str()?.to_owned(),
-            address,
-            control_plane: node["metadata"]["labels"].get(CONTROL_PLANE_LABEL).is_some(),
-            is_ready: ready == Some("True"),
-            is_silent: ready == Some("Unknown"),
-        })
-    };
-    let items = nodes["items"].as_array().into_iter().flatten();
-    let mut nodes: Vec<ClusterNode> = items.filter_map(node).collect();
+    let objects: Vec<Node> = readable_items(nodes);
+    let mut nodes: Vec<ClusterNode> = objects.iter().filter_map(ClusterNode::from_object).collect();
     for server in servers {
         // A worker can report a control plane node's address as its own.
         let mut claimants = nodes.iter_mut().filter(|node| node.address == server);
@@ -96,11 +96,10 @@ pub fn parse_nodes(nodes: &Value, endpoints: &Value) -> Vec<ClusterNode> {
 
 /// The addresses of the running API servers.
 pub fn servers(endpoints: &Value) -> Vec<IpAddr> {
-    let subsets = endpoints["subsets"].as_array().into_iter().flatten();
-    let addresses = subsets.flat_map(|subset| subset["addresses"].as_array().into_iter().flatten());
-    addresses
-        .filter_map(|address| address["ip"].as_str()?.parse().ok())
-        .collect()
+    let endpoints: Endpoints = read_tolerantly(endpoints).unwrap_or_default();
+    let subsets = endpoints.subsets.into_iter().flatten();
+    let addresses = subsets.flat_map(|subset| subset.addresses.unwrap_or_default());
+    addresses.filter_map(|address| address.ip.parse().ok()).collect()
 }
 
 /// Fails if any of these nodes' API servers is not ready, because stopping another could lose quorum.

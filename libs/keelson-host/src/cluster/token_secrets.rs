@@ -7,6 +7,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use api::Object;
+use api::core::v1::Secret;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -16,6 +18,7 @@ use time::format_description::well_known::Rfc3339;
 use super::api::ApiClient;
 use super::sealed::{self, KeyFiles};
 use super::token::JoinToken;
+use super::typed::{readable_items, secret_value};
 
 const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
 const RBAC_PATH: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system";
@@ -38,12 +41,10 @@ pub async fn create(
     now: OffsetDateTime,
 ) -> Result<()> {
     let written = api.create(SECRETS_PATH, &token_secret(token, now + ttl)?).await;
-    let owner = written.context("cannot create the token")?;
+    let owner = Secret::from_value(written.context("cannot create the token")?)?;
     let Some(key) = &token.key else { return Ok(()) };
     let sealed = STANDARD.encode(sealed::seal(keys, key)?);
-    for (collection, object) in
-        shared_key_objects(token, owner["metadata"]["uid"].as_str().unwrap_or_default(), &sealed)
-    {
+    for (collection, object) in shared_key_objects(token, owner.uid(), &sealed) {
         let path = match collection {
             "secrets" => SECRETS_PATH.to_owned(),
             other => format!("{RBAC_PATH}/{other}"),
@@ -63,8 +64,8 @@ pub(crate) async fn fetch_shared_keys(api: &ApiClient, token: &JoinToken) -> Res
     let secret = api
         .get(&format!("{SECRETS_PATH}/{}", shared_keys_secret_name(&token.id)))
         .await?;
-    let sealed = STANDARD.decode(secret["data"][SEALED_DATA_KEY].as_str().unwrap_or_default())?;
-    sealed::open(&sealed, key)
+    let secret = Secret::from_value(secret)?;
+    sealed::open(secret_value(&secret, SEALED_DATA_KEY).unwrap_or_default(), key)
 }
 
 /// The public details of a stored token.
@@ -80,10 +81,8 @@ pub struct JoinTokenInfo {
 pub async fn list(api: &ApiClient) -> Result<Vec<JoinTokenInfo>> {
     let query = "fieldSelector=type%3Dbootstrap.kubernetes.io%2Ftoken";
     let tokens = api.get(&format!("{SECRETS_PATH}?{query}")).await?;
-    Ok(tokens["items"]
-        .as_array()
-        .into_iter()
-        .flatten()
+    Ok(readable_items::<Secret>(&tokens)
+        .iter()
         .map(parse_token_secret)
         .collect())
 }
@@ -144,16 +143,13 @@ fn shared_key_objects(token: &JoinToken, owner: &str, sealed: &str) -> [(&'stati
     ]
 }
 
-fn parse_token_secret(secret: &Value) -> JoinTokenInfo {
-    let data = |key: &str| {
-        let bytes = STANDARD.decode(secret["data"][key].as_str()?).ok()?;
-        String::from_utf8(bytes).ok()
-    };
-    let name = secret["metadata"]["name"].as_str().unwrap_or_default();
+fn parse_token_secret(secret: &Secret) -> JoinTokenInfo {
+    let (label, control_plane) = ROLE_LABEL;
+    let expiration = secret_value(secret, "expiration");
     JoinTokenInfo {
-        id: name.trim_start_matches("bootstrap-token-").to_owned(),
-        control_plane: secret["metadata"]["labels"][ROLE_LABEL.0] == ROLE_LABEL.1,
-        end: data("expiration"),
+        id: secret.name().trim_start_matches("bootstrap-token-").to_owned(),
+        control_plane: secret.labels().get(label).is_some_and(|role| role == control_plane),
+        end: expiration.and_then(|bytes| String::from_utf8(bytes.to_vec()).ok()),
     }
 }
 
@@ -190,7 +186,7 @@ mod tests {
     fn a_token_is_listed_without_its_secret() {
         let metadata = json!({ "name": "bootstrap-token-abcdef", "labels": { ROLE_LABEL.0: ROLE_LABEL.1 } });
         let data = json!({ "expiration": STANDARD.encode("2027-01-15T08:00:00Z"), "token-secret": "eA==" });
-        let secret = json!({ "metadata": metadata, "data": data });
+        let secret = Secret::from_value(json!({ "metadata": metadata, "data": data })).expect("a Secret");
         let invitation = JoinTokenInfo {
             id: "abcdef".into(),
             control_plane: true,

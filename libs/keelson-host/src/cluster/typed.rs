@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use api::Object;
+use api::core::v1::Secret;
 use serde_json::Value;
 
 use super::api::{ApiClient, is_not_found};
@@ -17,7 +18,23 @@ pub(super) fn read_tolerantly<K: Object>(object: &Value) -> Option<K> {
     K::from_value(object).ok()
 }
 
+/// The items of a list response, as by [`read_tolerantly`].
+pub(super) fn readable_items<K: Object>(list: &Value) -> Vec<K> {
+    let items = list["items"].as_array().into_iter().flatten();
+    items.filter_map(read_tolerantly).collect()
+}
+
+pub(super) fn secret_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a [u8]> {
+    Some(secret.data.as_ref()?.get(key)?.0.as_slice())
+}
+
 impl ApiClient {
+    /// Empty if the Secret or the key is missing.
+    pub(super) async fn get_secret_value(&self, path: &str, key: &str) -> Result<Vec<u8>> {
+        let secret: Secret = read_tolerantly(&self.get_optional(path).await?).unwrap_or_default();
+        Ok(secret_value(&secret, key).unwrap_or_default().to_vec())
+    }
+
     pub async fn get_object<K: Object>(&self, path: &str) -> Result<Option<K>> {
         match self.get(path).await {
             Err(error) if is_not_found(&error) => Ok(None),
@@ -34,5 +51,21 @@ impl ApiClient {
     pub async fn list_readable<K: Object>(&self, path: &str, label_selector: &str) -> Result<Vec<K>> {
         let objects = self.list(path, label_selector).await?;
         Ok(objects.iter().filter_map(read_tolerantly).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::core::v1::Node;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn node_with_an_extreme_time_stays_in_the_list() {
+        let ready = json!({"type": "Ready", "status": "True", "lastHeartbeatTime": "9999-12-31T23:59:59Z"});
+        let odd = json!({"metadata": {"name": "odd"}, "status": {"conditions": [ready]}});
+        let nodes: Vec<Node> = readable_items(&json!({"items": [odd, {"metadata": {"name": "plain"}}]}));
+        assert_eq!(Vec::from_iter(nodes.iter().map(Object::name)), ["odd", "plain"]);
     }
 }

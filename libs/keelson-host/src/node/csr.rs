@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use api::Object;
+use api::certificates::v1::CertificateSigningRequest;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use keelson_api::names::GATEWAYS_GROUP;
@@ -199,11 +201,12 @@ async fn request_certificate(api: &ApiClient, node: &str, wanted: &CsrParams<'_>
         .create(CSR_PATH, &csr_object(node, wanted, &request))
         .await
         .with_context(|| format!("cannot request a certificate for {}", wanted.user))?;
-    let name = created["metadata"]["name"].as_str().unwrap_or_default();
+    let created = CertificateSigningRequest::from_value(created)?;
+    let name = created.name();
     let (start, mut has_logged) = (Instant::now(), false);
     loop {
         let response = api.get(&format!("{CSR_PATH}/{name}")).await?;
-        if let Some(certificate) = issued_certificate(&response)? {
+        if let Some(certificate) = issued_certificate(CertificateSigningRequest::from_value(response)?)? {
             return Ok(IssuedCertificate {
                 certificate,
                 key: key.serialize_pem(),
@@ -255,16 +258,16 @@ fn csr_object(node: &str, wanted: &CsrParams<'_>, request: &str) -> Value {
 }
 
 /// The certificate in a CSR's status; `None` while it is pending.
-fn issued_certificate(response: &Value) -> Result<Option<String>> {
-    if let Some(certificate) = response["status"]["certificate"].as_str() {
-        return Ok(Some(String::from_utf8(STANDARD.decode(certificate)?)?));
+fn issued_certificate(request: CertificateSigningRequest) -> Result<Option<String>> {
+    let status = request.status.unwrap_or_default();
+    if let Some(certificate) = status.certificate.filter(|certificate| !certificate.0.is_empty()) {
+        return Ok(Some(String::from_utf8(certificate.0)?));
     }
-    let mut conditions = response["status"]["conditions"].as_array().into_iter().flatten();
-    let is_refusal = |condition: &&Value| condition["type"] == "Denied" || condition["type"] == "Failed";
-    match conditions.find(is_refusal) {
+    let mut conditions = status.conditions.iter().flatten();
+    match conditions.find(|condition| condition.type_ == "Denied" || condition.type_ == "Failed") {
         Some(refusal) => bail!(
             "the certificate request was denied or failed: {}",
-            refusal["message"].as_str().unwrap_or("no reason given")
+            refusal.message.as_deref().unwrap_or("no reason given")
         ),
         None => Ok(None),
     }
@@ -284,9 +287,11 @@ mod tests {
 
     #[test]
     fn csr_status_is_pending_issued_or_denied() {
-        let parse = |status: Value| issued_certificate(&json!({ "status": status }));
+        let parse = |status: Value| {
+            issued_certificate(CertificateSigningRequest::from_value(json!({ "status": status })).expect("a request"))
+        };
         let approved = json!({ "conditions": [{ "type": "Approved" }] });
-        assert_eq!(parse(Value::Null).expect("open"), None);
+        assert_eq!(parse(json!({})).expect("open"), None);
         assert_eq!(parse(approved).expect("open"), None);
         let signed = parse(json!({ "certificate": STANDARD.encode("PEM") }));
         assert_eq!(signed.expect("signed").as_deref(), Some("PEM"));

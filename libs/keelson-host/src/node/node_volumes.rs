@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use anyhow::Result;
+use api::Object;
+use api::core::v1::PersistentVolume;
 use local_volumes::NODE_LABEL;
-use serde_json::Value;
 
 use crate::system::{block_on, output};
 
@@ -18,7 +19,7 @@ pub fn print_local(name: Option<&str>, directory: &Path) {
 }
 
 /// `answer` is the node's name, and what the cluster has said about its volumes.
-fn describe_local(answer: Option<(&str, Result<Vec<Value>>)>, directory: &Path) -> Vec<String> {
+fn describe_local(answer: Option<(&str, Result<Vec<PersistentVolume>>)>, directory: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     let volumes = match answer {
         Some((_, Ok(volumes))) => volumes,
@@ -39,7 +40,7 @@ fn describe_local(answer: Option<(&str, Result<Vec<Value>>)>, directory: &Path) 
         // A move leaves its record as a symlink to nothing.
         let is_backup_index = entry.path().extension().is_some_and(|extension| extension == "index");
         let has_data = entry.file_name() != "lost+found" && !is_backup_index && entry.path().exists();
-        if has_data && !volumes.iter().any(|volume| volume["spec"]["local"]["path"] == path) {
+        if has_data && !volumes.iter().any(|volume| local_path(volume) == Some(path.as_str())) {
             kept.push(output::single_line(&path));
         }
     }
@@ -50,32 +51,35 @@ fn describe_local(answer: Option<(&str, Result<Vec<Value>>)>, directory: &Path) 
     lines
 }
 
-pub(super) fn list_own(name: &str) -> Result<Vec<Value>> {
+pub(super) fn list_own(name: &str) -> Result<Vec<PersistentVolume>> {
     let api = super::client_as("kubelet")?;
     // The only list that a kubelet may read.
-    let mut volumes = block_on(api.list(VOLUMES_PATH, &format!("{NODE_LABEL}={name}")))??;
+    let mut volumes: Vec<PersistentVolume> =
+        block_on(api.list_readable(VOLUMES_PATH, &format!("{NODE_LABEL}={name}")))??;
     // An NFS volume has the label while this node deletes it.
-    volumes.retain(|volume| volume["spec"]["nfs"].is_null());
+    volumes.retain(|volume| volume.spec.as_ref().is_none_or(|spec| spec.nfs.is_none()));
     Ok(volumes)
 }
 
-pub fn describe(volume: &Value) -> String {
-    let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
-    let spec = &volume["spec"];
-    let location = match spec["local"]["path"].as_str() {
+pub(super) fn local_path(volume: &PersistentVolume) -> Option<&str> {
+    Some(volume.spec.as_ref()?.local.as_ref()?.path.as_str())
+}
+
+pub fn describe(volume: &PersistentVolume) -> String {
+    let location = match local_path(volume) {
         // An earlier release took it from the node unchecked.
         Some(path) => output::single_line(path),
-        None => format!("PersistentVolume {}", text(&volume["metadata"]["name"])),
+        None => format!("PersistentVolume {}", volume.name()),
     };
-    if spec["claimRef"]["namespace"].is_null() {
+    let spec = volume.spec.as_ref();
+    let claim = spec.and_then(|spec| spec.claim_ref.as_ref());
+    let Some(namespace) = claim.and_then(|claim| claim.namespace.as_deref()) else {
         return format!("a volume snapshot in {location}");
-    }
-    format!(
-        "PersistentVolumeClaim {}/{} ({}) in {location}",
-        text(&spec["claimRef"]["namespace"]),
-        text(&spec["claimRef"]["name"]),
-        text(&spec["capacity"]["storage"])
-    )
+    };
+    let name = claim.and_then(|claim| claim.name.as_deref()).unwrap_or("-");
+    let capacity = spec.and_then(|spec| spec.capacity.as_ref()?.get("storage"));
+    let capacity = capacity.map_or("-", |quantity| quantity.0.as_str());
+    format!("PersistentVolumeClaim {namespace}/{name} ({capacity}) in {location}")
 }
 
 #[cfg(test)]
@@ -105,7 +109,8 @@ mod tests {
     fn path_of_a_volume_stays_on_its_line() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("pvc-1\nforged")).unwrap();
-        let volumes = vec![json!({"spec": {"local": {"path": "/srv/pvc-2\nforged"}}})];
+        let volumes =
+            vec![PersistentVolume::from_value(json!({"spec": {"local": {"path": "/srv/pvc-2\nforged"}}})).unwrap()];
         let lines = describe_local(Some(("two", Ok(volumes))), directory.path());
         assert_eq!(lines.len(), 3, "{lines:?}");
         assert!(lines[1..].iter().all(|line| line.ends_with(" forged")), "{lines:?}");

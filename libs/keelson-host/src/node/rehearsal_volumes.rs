@@ -5,10 +5,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use serde_json::Value;
+use api::Object;
+use api::core::v1::{Node, PersistentVolume};
+use api::storage::v1::StorageClass;
 
 use super::files;
+use super::node_volumes::local_path;
 use crate::cluster::api::ApiClient;
+use crate::cluster::nodes;
 
 /// One directory per line.
 pub const RECORD_FILE: &str = "/var/lib/keelson/rehearsal-volumes";
@@ -26,17 +30,17 @@ fn volumes_in(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
         .map(|entry| entry.path())
 }
 
-fn directories(classes: &[Value], volumes: &[Value], node: &Value) -> BTreeSet<PathBuf> {
+fn directories(classes: &[StorageClass], volumes: &[PersistentVolume], node: &Node) -> BTreeSet<PathBuf> {
     let classes = classes
         .iter()
-        .filter(|class| class["provisioner"] == local_volumes::PROVISIONER);
+        .filter(|class| class.provisioner == local_volumes::PROVISIONER);
     let named = classes
-        .map(|class| &class["parameters"]["path"])
-        .chain([&node["metadata"]["annotations"][local_volumes::VOLUMES_DIRECTORY]]);
+        .filter_map(|class| class.parameters.as_ref()?.get("path"))
+        .chain(node.annotations().get(local_volumes::VOLUMES_DIRECTORY));
     let in_use = volumes
         .iter()
-        .filter_map(|volume| Path::new(volume["spec"]["local"]["path"].as_str()?).parent());
-    let all = named.filter_map(Value::as_str).map(Path::new).chain(in_use);
+        .filter_map(|volume| Path::new(local_path(volume)?).parent());
+    let all = named.map(Path::new).chain(in_use);
     all.filter(|path| path.is_absolute() && !path.to_string_lossy().contains('\n'))
         .map(Path::to_owned)
         .collect()
@@ -44,9 +48,11 @@ fn directories(classes: &[Value], volumes: &[Value], node: &Value) -> BTreeSet<P
 
 /// Records the directories that the copy's node `name` can use. Fails if one has volumes from before the rehearsal.
 pub async fn claim_directories(api: &ApiClient, name: &str) -> Result<()> {
-    let classes = api.list("/apis/storage.k8s.io/v1/storageclasses", "").await?;
-    let volumes = api.list("/api/v1/persistentvolumes", local_volumes::NODE_LABEL).await?;
-    let node = api.get_optional(&format!("/api/v1/nodes/{name}")).await?;
+    let classes: Vec<StorageClass> = api.list_objects("/apis/storage.k8s.io/v1/storageclasses").await?;
+    let volumes: Vec<PersistentVolume> = api
+        .list_readable("/api/v1/persistentvolumes", local_volumes::NODE_LABEL)
+        .await?;
+    let node = nodes::get(api, name).await?.unwrap_or_default();
     let mut claimed = recorded()?;
     for directory in directories(&classes, &volumes, &node) {
         ensure!(
@@ -73,14 +79,18 @@ mod tests {
 
     #[test]
     fn directories_come_from_classes_volumes_and_the_node() {
-        let class = |provisioner: &str, path: &str| json!({"provisioner": provisioner, "parameters": {"path": path}});
+        let class = |provisioner: &str, path: &str| {
+            StorageClass::from_value(json!({"provisioner": provisioner, "parameters": {"path": path}})).unwrap()
+        };
         let classes = [
             class(local_volumes::PROVISIONER, "/srv/class"),
             class(local_volumes::PROVISIONER, "/srv/forged\n/etc"),
             class("example.com/other", "/srv/other"),
         ];
-        let volumes = [json!({"spec": {"local": {"path": "/srv/earlier/pvc-1"}}})];
+        let volumes =
+            [PersistentVolume::from_value(json!({"spec": {"local": {"path": "/srv/earlier/pvc-1"}}})).unwrap()];
         let node = json!({"metadata": {"annotations": {local_volumes::VOLUMES_DIRECTORY: "/srv/node"}}});
+        let node = Node::from_value(node).unwrap();
         let expected = ["/srv/class", "/srv/earlier", "/srv/node"].map(PathBuf::from);
         assert_eq!(directories(&classes, &volumes, &node), expected.into());
     }

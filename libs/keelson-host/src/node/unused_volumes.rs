@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 
+use api::core::v1::PersistentVolume;
 use jiff::Timestamp;
-use serde_json::Value;
 
 use super::node_volumes;
 use crate::system::output;
@@ -32,11 +32,9 @@ fn volume_paths(directory: &Path) -> Vec<PathBuf> {
     paths
 }
 
-fn describe(mut paths: Vec<PathBuf>, volumes: &[Value]) -> Option<String> {
+fn describe(mut paths: Vec<PathBuf>, volumes: &[PersistentVolume]) -> Option<String> {
     // By name, because a volume's path may lead to the directory through a symbolic link.
-    let used = volumes
-        .iter()
-        .filter_map(|volume| volume["spec"]["local"]["path"].as_str());
+    let used = volumes.iter().filter_map(node_volumes::local_path);
     let used = Vec::from_iter(used.map(|path| Path::new(path).file_name()));
     paths.retain(|path| !used.contains(&path.file_name()) && path.exists());
     if paths.is_empty() {
@@ -85,6 +83,7 @@ fn last_change(root: &Path, limit: Duration) -> io::Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use api::Object;
     use serde_json::json;
 
     use super::*;
@@ -106,7 +105,7 @@ mod tests {
                 .unwrap()
                 .success()
         );
-        let volumes = [json!({"spec": {"local": {"path": "/linked/pvc-1"}}})];
+        let volumes = [PersistentVolume::from_value(json!({"spec": {"local": {"path": "/linked/pvc-1"}}})).unwrap()];
 
         let text = describe(volume_paths(root), &volumes).unwrap();
         let text = text.replace(root.to_str().unwrap(), "");

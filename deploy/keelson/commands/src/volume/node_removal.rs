@@ -92,7 +92,7 @@ fn check_abandoned(name: &str, tied: &[PersistentVolume], may_be_abandoned: bool
         "only {name} has these volumes; without it, their pods cannot start:"
     ));
     for volume in tied {
-        output::line(format_args!("  {}", describe(&volume.to_value())));
+        output::line(format_args!("  {}", describe(volume)));
     }
     ensure!(
         may_be_abandoned,

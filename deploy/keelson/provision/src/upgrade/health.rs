@@ -6,6 +6,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+use api::Object;
+use api::coordination::v1::Lease;
+use api::core::v1::Node;
 use jiff::Timestamp;
 use keelson_api::component::UpgradeComponent;
 use keelson_host::cluster::api::ApiClient;
@@ -119,7 +122,8 @@ async fn check_node(api: &ApiClient, name: &str, start: Timestamp) -> Result<()>
             "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{name}"
         ))
         .await?;
-    check_node_status(&lease, &api.get(&format!("/api/v1/nodes/{name}")).await?, start)
+    let node = api.get(&format!("/api/v1/nodes/{name}")).await?;
+    check_node_status(&Lease::from_value(lease)?, &Node::from_value(node)?, start)
 }
 
 /// The API servers on other nodes, with their versions. Unreachable ones are skipped, since they run nothing that could
@@ -138,22 +142,21 @@ pub async fn other_servers(node: &NodeDescription) -> Result<Vec<(String, Versio
     Ok(versions)
 }
 
-fn check_node_status(lease: &Value, node: &Value, start: Timestamp) -> Result<()> {
-    let renewed = lease["spec"]["renewTime"]
-        .as_str()
-        .and_then(|time| time.parse::<Timestamp>().ok());
-    if renewed.is_none_or(|renewed| renewed < start) {
+fn check_node_status(lease: &Lease, node: &Node, start: Timestamp) -> Result<()> {
+    let renewed = lease.spec.as_ref().and_then(|spec| spec.renew_time.as_ref());
+    if renewed.is_none_or(|renewed| renewed.0 < start) {
         return Err(anyhow!("the kubelet has not reported its status yet"));
     }
-    let conditions = node["status"]["conditions"]
-        .as_array()
-        .map(Vec::as_slice)
-        .unwrap_or_default();
-    match conditions.iter().find(|condition| condition["type"] == "Ready") {
-        Some(ready) if ready["status"] == "True" => Ok(()),
+    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
+    match conditions
+        .unwrap_or_default()
+        .iter()
+        .find(|condition| condition.type_ == "Ready")
+    {
+        Some(ready) if ready.status == "True" => Ok(()),
         Some(ready) => Err(anyhow!(
             "the node is not ready: {}",
-            ready["message"].as_str().unwrap_or_default()
+            ready.message.as_deref().unwrap_or_default()
         )),
         None => Err(anyhow!("the node is not ready")),
     }
@@ -173,8 +176,11 @@ mod tests {
     #[test]
     fn node_is_ready_only_after_the_new_kubelet_reports() {
         let start: Timestamp = "2026-01-01T10:00:00Z".parse().expect("a time");
-        let lease = |time: &str| json!({"spec": {"renewTime": time}});
-        let node = |ready: &str| json!({"status": {"conditions": [{"type": "Ready", "status": ready, "message": "no runtime"}]}});
+        let lease = |time: &str| Lease::from_value(json!({"spec": {"renewTime": time}})).expect("a Lease");
+        let node = |ready: &str| {
+            let condition = json!({"type": "Ready", "status": ready, "message": "no runtime"});
+            Node::from_value(json!({"status": {"conditions": [condition]}})).expect("a Node")
+        };
         for (renewed, ready, expected_error) in [
             ("2026-01-01T10:00:00.250000Z", "True", None),
             ("2026-01-01T09:59:59.900000Z", "True", Some("not reported")),
@@ -189,7 +195,7 @@ mod tests {
                 ),
             }
         }
-        assert!(check_node_status(&lease("2026-01-01T10:00:01Z"), &json!({}), start).is_err());
+        assert!(check_node_status(&lease("2026-01-01T10:00:01.000000Z"), &Node::default(), start).is_err());
     }
 
     #[test]
