@@ -374,7 +374,7 @@ async fn report_clock_skew(node_list: &NodeList, cluster_nodes: &[ClusterNode]) 
     let list = async || {
         node_list
             .api()?
-            .list_readable::<Lease>("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases", "")
+            .list_objects::<Lease>("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")
             .await
     };
     let earlier = list().await.unwrap_or_default();
@@ -511,7 +511,7 @@ async fn report_backups(node_list: &NodeList) -> usize {
 }
 
 async fn report_nodes(node_list: &NodeList, cluster_nodes: &[ClusterNode]) -> usize {
-    let objects = async { node_list.api()?.list_readable::<Node>("/api/v1/nodes", "").await };
+    let objects = async { node_list.api()?.list_objects::<Node>("/api/v1/nodes").await };
     let objects = objects.await.unwrap_or_default();
     for node in cluster_nodes {
         let state = if node.is_ready { "ready" } else { "not ready" };

@@ -30,7 +30,7 @@ pub async fn get(api: &ApiClient, name: &str) -> Result<Option<NodeConfiguration
 
 /// By the node's name.
 pub async fn list(api: &ApiClient) -> Result<BTreeMap<String, NodeConfiguration>> {
-    let nodes: Vec<Node> = api.list_readable("/api/v1/nodes", "").await?;
+    let nodes: Vec<Node> = api.list_objects("/api/v1/nodes").await?;
     let agents = unless_forbidden(api.list_custom::<NodeAgentSpec>("").await)?;
     let mut agents = BTreeMap::from_iter(agents.into_iter().map(|agent| (agent.name().to_owned(), agent)));
     let mut reports = BTreeMap::new();

@@ -147,7 +147,7 @@ pub async fn collect_garbage(api: &ApiClient, stored: &StoredConfig) -> Result<(
         .flat_map(|keys| [&keys.backup, &keys.fencing, &keys.manifests])
         .flat_map(|value| &value.0);
     let used = BTreeSet::from_iter(digests.map(|digest| secret_name(digest)));
-    for secret in api.list_readable::<Secret>(SECRETS, PART_LABEL).await? {
+    for secret in api.list_labeled::<Secret>(SECRETS, PART_LABEL).await? {
         let name = secret.name();
         if !used.contains(name) {
             api.delete(&format!("{SECRETS}/{name}")).await?;

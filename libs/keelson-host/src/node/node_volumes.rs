@@ -55,7 +55,7 @@ pub(super) fn list_own(name: &str) -> Result<Vec<PersistentVolume>> {
     let api = super::client_as("kubelet")?;
     // The only list that a kubelet may read.
     let mut volumes: Vec<PersistentVolume> =
-        block_on(api.list_readable(VOLUMES_PATH, &format!("{NODE_LABEL}={name}")))??;
+        block_on(api.list_labeled(VOLUMES_PATH, &format!("{NODE_LABEL}={name}")))??;
     // An NFS volume has the label while this node deletes it.
     volumes.retain(|volume| volume.spec.as_ref().is_none_or(|spec| spec.nfs.is_none()));
     Ok(volumes)

@@ -50,7 +50,7 @@ fn directories(classes: &[StorageClass], volumes: &[PersistentVolume], node: &No
 pub async fn claim_directories(api: &ApiClient, name: &str) -> Result<()> {
     let classes: Vec<StorageClass> = api.list_objects("/apis/storage.k8s.io/v1/storageclasses").await?;
     let volumes: Vec<PersistentVolume> = api
-        .list_readable("/api/v1/persistentvolumes", local_volumes::NODE_LABEL)
+        .list_labeled("/api/v1/persistentvolumes", local_volumes::NODE_LABEL)
         .await?;
     let node = nodes::get(api, name).await?.unwrap_or_default();
     let mut claimed = recorded()?;

@@ -31,9 +31,7 @@ pub(super) async fn read_objects(api: &ApiClient) -> Result<ClusterObjects> {
 }
 
 async fn list<K: Object>(api: &ApiClient, path: &str) -> Result<Vec<Arc<K>>> {
-    let items = api.list(path, "").await?.into_iter();
-    let items = items.map(|item| K::from_value(item).map(Arc::new));
-    items.collect::<Result<_, _>>().with_context(|| path.to_owned())
+    Ok(api.list_objects(path).await?.into_iter().map(Arc::new).collect())
 }
 
 /// Returns once the move runs, or has ended. A running move that has no object gets one.
