@@ -11,7 +11,6 @@ pub(super) use keelson_api::names::NODE_LOST as LOST;
 pub(super) use keelson_api::names::SHUTDOWN_ANNOTATION;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
 use keelson_host::cluster::config_store::digest;
-use keelson_host::cluster::typed::decode;
 use keelson_host::config::fencing::FencingSettings;
 use serde_json::{Value, json};
 
@@ -59,12 +58,12 @@ impl FencingApi for ApiClient {
 
 async fn get<K: Object>(api: &impl FencingApi, path: &str) -> Result<Option<K>> {
     let object = Some(api.get_optional(path).await?).filter(|object| !object.is_null());
-    object.map(decode).transpose()
+    Ok(object.map(K::from_value).transpose()?)
 }
 
 async fn list<K: Object>(api: &impl FencingApi, path: &str, label_selector: &str) -> Result<Vec<K>> {
     let items = api.list(path, label_selector).await?;
-    items.into_iter().map(decode).collect()
+    items.into_iter().map(|item| Ok(K::from_value(item)?)).collect()
 }
 
 fn taints(node: &Node) -> impl Iterator<Item = &Taint> {

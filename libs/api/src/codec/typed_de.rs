@@ -70,7 +70,10 @@ impl<'a> ValueReader<'a> {
                 visitor.visit_str(&base64::engine::general_purpose::STANDARD.encode(bytes))
             }
             FieldType::Time | FieldType::MicroTime => {
-                let instant = scalar::instant(self.message, self.payload)?.unwrap_or_default();
+                let mut instant = scalar::instant(self.message, self.payload)?.unwrap_or_default();
+                // The API accepts all of the year 9999, but jiff ends a day earlier. A worker could otherwise make its
+                // Node unreadable, and so prevent its own fencing and removal.
+                instant.seconds = instant.seconds.min(k8s_openapi::jiff::Timestamp::MAX.as_second());
                 let mut text = Vec::with_capacity(32);
                 let fault = Error::Proto {
                     message: self.message.name,

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use volume_backup::RepositoryPath;
 
 use crate::cluster::api::ApiClient;
-use crate::cluster::typed::decode;
 use crate::cluster::workloads::{claim_names, has_terminated};
 
 pub const VOLUMES: &str = "/api/v1/persistentvolumes";
@@ -72,7 +71,7 @@ pub struct LocalVolume {
 
 impl LocalVolume {
     pub fn from_object(object: Value) -> Option<Self> {
-        let object: PersistentVolume = decode(object).ok()?;
+        let object = PersistentVolume::from_value(object).ok()?;
         object
             .annotations()
             .get(PROVISIONED_BY)

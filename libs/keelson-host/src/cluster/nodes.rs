@@ -11,7 +11,7 @@ use api::core::v1::{Endpoints, Node};
 use serde_json::Value;
 
 use super::api::{ApiClient, percent_encode};
-use super::typed::{decode, readable_items};
+use super::typed::readable_items;
 
 /// Where running API servers publish their addresses.
 pub const API_ENDPOINTS_PATH: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
@@ -96,7 +96,7 @@ pub fn parse_nodes(nodes: &Value, endpoints: &Value) -> Vec<ClusterNode> {
 
 /// The addresses of the running API servers.
 pub fn servers(endpoints: &Value) -> Vec<IpAddr> {
-    let endpoints: Endpoints = decode(endpoints.clone()).unwrap_or_default();
+    let endpoints = Endpoints::from_value(endpoints.clone()).unwrap_or_default();
     let subsets = endpoints.subsets.into_iter().flatten();
     let addresses = subsets.flat_map(|subset| subset.addresses.unwrap_or_default());
     addresses.filter_map(|address| address.ip.parse().ok()).collect()

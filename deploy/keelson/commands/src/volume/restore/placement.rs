@@ -20,8 +20,7 @@ pub(super) struct Placement {
 
 impl Placement {
     pub(super) async fn read(api: &ApiClient, volumes: &[LocalVolume]) -> Result<Self> {
-        let nodes = api.list("/api/v1/nodes", "").await?;
-        let nodes = nodes.into_iter().map(Node::from_value).collect::<Result<_, _>>()?;
+        let nodes = api.list_objects("/api/v1/nodes").await?;
         Ok(Self::new(nodes, volumes.iter().map(|volume| volume.node.as_str())))
     }
 
