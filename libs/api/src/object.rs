@@ -269,7 +269,10 @@ mod tests {
     fn last_time_that_the_api_accepts_is_read_as_the_last_that_fits() {
         let taint = serde_json::json!({"key": "a", "effect": "NoExecute", "timeAdded": "9999-12-31T23:59:59Z"});
         let node = Node::from_value(serde_json::json!({"spec": {"taints": [taint]}})).unwrap();
-        assert_eq!(node.to_value()["spec"]["taints"][0]["timeAdded"], "9999-12-30T22:00:00Z");
+        assert_eq!(
+            node.to_value()["spec"]["taints"][0]["timeAdded"],
+            "9999-12-30T22:00:00Z"
+        );
     }
 
     #[test]

@@ -55,7 +55,8 @@ fn plan(
     let is_same = |volume: &&PersistentVolume| status.volume_name.is_empty() || status.volume_name == volume.name();
     let volume = volume.filter(is_same);
     let Some((volume, node_name)) = volume.zip(volume.and_then(node_of)) else {
-        let message = format!("the PersistentVolumeClaim {claim} is not bound to a volume of {PROVISIONER}");
+        let message =
+            format!("the PersistentVolumeClaim {claim} does not exist, or is not bound to a volume of {PROVISIONER}");
         let state = State::Failed("NoLocalVolume", message);
         return Plan { changes, state, status };
     };

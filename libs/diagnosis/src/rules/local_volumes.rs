@@ -1,9 +1,9 @@
 //! The data, backups and restores of the built-in provisioner's volumes.
 
 use jiff::Timestamp;
-use local_volumes::moves::MovePhase;
+use local_volumes::moves::{MovePhase, MoveState, MoveStatus};
 use local_volumes::state::{PendingRestore, RunningMove, VolumeState};
-use local_volumes::{NODE_LABEL, Progress};
+use local_volumes::{JsonAnnotation as _, NODE_LABEL, Progress};
 use serde_json::Value;
 
 use super::storage::lacks_node;
@@ -58,6 +58,16 @@ pub(super) fn remedy_for_lost_node(snapshot: &Snapshot, volume: &Value) -> Optio
         "Join that host again under the same name, or run `keelson volume restore --lost` to restore the backup of {} on another node.",
         minute(backup.time)
     ))
+}
+
+/// A move keeps its source if the target is lost first. Empty if the volume was not moved.
+pub(super) fn note_on_previous_node(volume: &Value) -> &'static str {
+    match MoveStatus::from_object(volume) {
+        Some(status) if status.state == MoveState::Installed => {
+            " It was moved there. Look in its previous node's volume directory first: an unfinished move keeps a copy."
+        }
+        _ => "",
+    }
 }
 
 struct LocalVolume<'a> {

@@ -102,8 +102,9 @@ pub(super) fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem
             format!("has its data on {location}, which is not in the cluster"),
         )
         .detail(format!(
-            "No node matches the node affinity of PersistentVolume {}.",
-            volume.name()
+            "No node matches the node affinity of PersistentVolume {}.{}",
+            volume.name(),
+            local_volumes::note_on_previous_node(volume)
         ))
         .remedy(remedy.as_deref().unwrap_or(
             "Join that host again under the same name. To give up its data and start with an empty volume, delete the claim and its pod.",

@@ -217,6 +217,16 @@ async fn restore_explains_a_waiting_pod_and_a_failed_backup_does_not() {
 }
 
 #[tokio::test]
+async fn lost_node_of_a_moved_volume_points_to_the_previous_one() {
+    for (state, was_moved) in [("Installed", true), ("Cancelled", false)] {
+        let mut cluster = cluster(&json!({"move-status": {"id": "a", "state": state}}));
+        cluster["nodes"][0]["metadata"]["name"] = "two".into();
+        let found = report(Check::Volumes, "", cluster).await;
+        assert_eq!(found.problems[0].detail.contains("previous node"), was_moved, "{state}");
+    }
+}
+
+#[tokio::test]
 async fn lost_node_offers_a_restore_only_if_there_is_a_backup() {
     for (status, has_backup) in [(json!({"lastGood": backup(60)}), true), (json!({}), false)] {
         let mut cluster = cluster(&json!({"backup-policy": policy(HOUR, 60), "backup-status": status}));

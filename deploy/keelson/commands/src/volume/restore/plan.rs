@@ -206,7 +206,7 @@ fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placem
         lines.push("deletes the volume's present data, including everything written since that backup".to_owned());
     } else if old_node != target_node {
         lines.push(format!(
-            "leaves {path} on {old_node}, which is then the only copy of everything written since that backup"
+            "leaves {path} on {old_node}, which can then be the only copy of everything written since that backup"
         ));
     }
     if is_relocation(&volume.object, target_node) {
