@@ -2,10 +2,11 @@
 
 use std::sync::LazyLock;
 
-use prometheus::{IntCounterVec, IntGaugeVec, Opts, Registry};
+use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 
 use crate::health::HealthChecks;
 use crate::metrics;
+use crate::metrics::RegistryExt;
 
 struct SliMetrics {
     registry: Registry,
@@ -15,15 +16,16 @@ struct SliMetrics {
 
 static METRICS: LazyLock<Result<SliMetrics, prometheus::Error>> = LazyLock::new(|| {
     let registry = Registry::new();
-    let latest = Opts::new("kubernetes_healthcheck", "1 when a health check passes, else 0.");
-    let latest = IntGaugeVec::new(latest, &["name", "type"])?;
-    let total = Opts::new(
+    let latest = registry.int_gauge_vec(
+        "kubernetes_healthcheck",
+        "1 when a health check passes, else 0.",
+        &["name", "type"],
+    )?;
+    let total = registry.int_counter_vec(
         "kubernetes_healthchecks_total",
         "Number of health checks by their outcome.",
-    );
-    let total = IntCounterVec::new(total, &["name", "status", "type"])?;
-    registry.register(Box::new(latest.clone()))?;
-    registry.register(Box::new(total.clone()))?;
+        &["name", "status", "type"],
+    )?;
     Ok(SliMetrics {
         registry,
         latest,

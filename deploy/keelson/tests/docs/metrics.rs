@@ -44,6 +44,10 @@ const SECTIONS: [(&str, &str, &[&str]); 8] = [
     ("keelson-agent", "", &["agent/"]),
 ];
 
+fn may_declare_metrics(source: &str) -> bool {
+    source.contains("RegistryExt") || source.contains("prometheus::") || source.contains("MetricDefinition<")
+}
+
 fn is_name(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_lowercase() || c == '_')
 }
@@ -96,9 +100,7 @@ fn metrics_reference_is_current() {
     for (heading, introduction, directories) in SECTIONS {
         let mut metrics = BTreeMap::new();
         let sources = directories.iter().flat_map(|directory| product_files(directory));
-        for (path, source) in
-            sources.filter(|(_, text)| text.contains("prometheus::") || text.contains("MetricDefinition<"))
-        {
+        for (path, source) in sources.filter(|(_, text)| may_declare_metrics(text)) {
             let literals = literals(&source);
             for (name, help) in declared(&literals) {
                 let (kind, labels) = rows.get(name.as_str()).copied().unwrap_or(("?", ""));
