@@ -11,6 +11,7 @@ use client::{Event, EventType, ListParams};
 use controller::Action;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
+use daemon::metrics::RegistryExt;
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::cluster_configuration::{
     ClusterConfigurationSpec, EXPORTED_ANNOTATION, READY, REQUEST_ANNOTATION, Request, State,
@@ -22,7 +23,6 @@ use keelson_host::cluster::config_store::{Revision, StoredConfig, random_hex};
 use keelson_host::cluster::{config_objects, config_sealed};
 use keelson_host::config::ClusterConfig;
 use keelson_host::system::output::single_line;
-use prometheus::IntGauge;
 use tokio::runtime::Handle;
 
 use super::import::{self, InvalidSpec};
@@ -45,7 +45,13 @@ pub(crate) fn start(context: &Context) {
     let all = ListParams::default();
     let waker = queue.clone();
     let objects = context.client.custom::<ClusterConfigurationSpec>().informer(&all);
-    let unapplied = register_gauge(context).expect("the metric is valid and registered once");
+    let unapplied = context
+        .registry
+        .int_gauge(
+            "keelson_cluster_configuration_unapplied",
+            "1 if the ClusterConfiguration's spec is invalid, has failed, waits for something, or was not read yet.",
+        )
+        .expect("the metric is valid and registered once");
     let objects = objects.best_effort().on_event(move |event| {
         unapplied.set((!matches!(event, Event::Deleted(_)) && plan::is_stuck(event.object())).into());
         // Not for a new status, so that agents that disagree do not keep each other busy.
@@ -80,14 +86,6 @@ pub(crate) fn start(context: &Context) {
         // The code that the command shares is not `Send`.
         async move { Ok(blocking(NAME, move || runtime.block_on(controller.attempt())).await) }
     });
-}
-
-fn register_gauge(context: &Context) -> prometheus::Result<IntGauge> {
-    let gauge = IntGauge::new(
-        "keelson_cluster_configuration_unapplied",
-        "1 if the ClusterConfiguration's spec is invalid, has failed, waits for something, or was not read yet.",
-    )?;
-    context.registry.register(Box::new(gauge.clone())).map(|()| gauge)
 }
 
 struct Controller {

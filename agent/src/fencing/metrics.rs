@@ -1,7 +1,8 @@
 //! The metrics of fencing. They exist only on control plane nodes of a cluster that uses it.
 
+use daemon::metrics::RegistryExt;
 use keelson_host::system::fence_agent::Power;
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, Registry};
 
 #[derive(Clone)]
 pub(super) struct FencingMetrics {
@@ -12,17 +13,17 @@ pub(super) struct FencingMetrics {
 
 impl FencingMetrics {
     pub fn register(registry: &Registry) -> prometheus::Result<Self> {
-        let attempts = Opts::new(
-            "keelson_fencing_attempts_total",
-            "Number of this node's attempts to power another node off or on.",
-        );
         let metrics = Self {
-            attempts: IntCounterVec::new(attempts, &["action", "result"])?,
-            fenced_nodes: IntGauge::new(
+            attempts: registry.int_counter_vec(
+                "keelson_fencing_attempts_total",
+                "Number of this node's attempts to power another node off or on.",
+                &["action", "result"],
+            )?,
+            fenced_nodes: registry.int_gauge(
                 "keelson_fencing_fenced_nodes",
                 "Number of nodes that were fenced and have not returned to service.",
             )?,
-            device_failures: IntGauge::new(
+            device_failures: registry.int_gauge(
                 "keelson_fencing_device_check_failures",
                 "Number of nodes whose fence devices failed the last test from this node.",
             )?,
@@ -33,9 +34,6 @@ impl FencingMetrics {
                 metrics.attempts(power, is_success);
             }
         }
-        registry.register(Box::new(metrics.attempts.clone()))?;
-        registry.register(Box::new(metrics.fenced_nodes.clone()))?;
-        registry.register(Box::new(metrics.device_failures.clone()))?;
         Ok(metrics)
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use daemon::failure_log::FailureLog;
+use daemon::metrics::RegistryExt;
 use keelson_host::cluster::config_sealed::SealedValue;
 use keelson_host::config::manifest_folder::FileStamp;
 use prometheus::{IntGauge, Registry};
@@ -108,20 +109,16 @@ struct ManifestMetrics {
 
 impl ManifestMetrics {
     fn register(registry: &Registry) -> prometheus::Result<Self> {
-        let gauge = |name: &str, help: &str| {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone())).map(|()| gauge)
-        };
         Ok(Self {
-            objects: gauge(
+            objects: registry.int_gauge(
                 "keelson_manifests_objects",
                 "Number of objects that this node maintains from manifests.",
             )?,
-            problems: gauge(
+            problems: registry.int_gauge(
                 "keelson_manifests_problems",
                 "Number of problems with this node's manifests, which `keelson status` lists.",
             )?,
-            last_pass: gauge(
+            last_pass: registry.int_gauge(
                 "keelson_manifests_last_pass_timestamp_seconds",
                 "Unix time at which this node last finished a pass over the manifests, or had none to apply.",
             )?,

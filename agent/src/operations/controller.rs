@@ -8,11 +8,12 @@ use api::ObjectKey;
 use client::{Cache, CustomApi, DeleteParams, EventType, ListParams};
 use controller::Action;
 use daemon::failure_log::FailureLog;
+use daemon::metrics::RegistryExt;
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::node_operation::{NodeOperationSpec, NodeOperationStatus, NodeState, OperationType, Phase, Step};
 use keelson_host::cluster::lease::{self, Attempt, LeaseObserver, RolloutLease};
 use parking_lot::Mutex;
-use prometheus::{IntCounterVec, Opts};
+use prometheus::IntCounterVec;
 use tokio::runtime::Handle;
 
 use super::cleanup::Cleanup;
@@ -47,12 +48,14 @@ pub(super) fn start(context: &Context, cleanup: Cleanup) {
             waker.add(ObjectKey::default());
         });
     let cache = informer.start(&context.shutdown);
-    let options = Opts::new(
-        "keelson_agent_operations_total",
-        "Number of NodeOperations that this agent has ended.",
-    );
-    let ended = IntCounterVec::new(options, &["type", "phase"]).ok();
-    let ended = ended.filter(|counter| context.registry.register(Box::new(counter.clone())).is_ok());
+    let ended = context
+        .registry
+        .int_counter_vec(
+            "keelson_agent_operations_total",
+            "Number of NodeOperations that this agent has ended.",
+            &["type", "phase"],
+        )
+        .ok();
     if let Some(counter) = &ended {
         // Prometheus sees the first failure as an increase only after a sample of zero.
         for r#type in [
