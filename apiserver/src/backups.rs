@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use api::At;
 use daemon::Shutdown;
+use daemon::metrics::RegistryExt;
 use jiff::Timestamp;
-use prometheus::{IntGaugeVec, Opts};
 use registry::Registry;
 
 use crate::bootstrap;
@@ -23,14 +23,11 @@ pub(crate) fn export_metric(
     metrics: &prometheus::Registry,
     shutdown: Shutdown,
 ) -> prometheus::Result<impl Future<Output = ()> + Send + 'static> {
-    let taken = IntGaugeVec::new(
-        Opts::new(
-            "keelson_backup_timestamp_seconds",
-            "When the last daily backup was taken, Unix time.",
-        ),
+    let taken = metrics.int_gauge_vec(
+        "keelson_backup_timestamp_seconds",
+        "When the last daily backup was taken, Unix time.",
         &["machine"],
     )?;
-    metrics.register(Box::new(taken.clone()))?;
     Ok(async move {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         while shutdown.run_until(ticks.tick()).await.is_some() {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daemon::Shutdown;
-use prometheus::{GaugeVec, Opts};
+use daemon::metrics::RegistryExt;
 use store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -17,17 +17,15 @@ pub(crate) fn export(
     metrics: &prometheus::Registry,
     shutdown: Shutdown,
 ) -> prometheus::Result<impl Future<Output = ()> + Send + 'static> {
-    let gauge = |name: &str, help: &str| {
-        let gauge = GaugeVec::new(Opts::new(name, help), &["cidr"])?;
-        metrics.register(Box::new(gauge.clone())).map(|()| gauge)
-    };
-    let allocated = gauge(
+    let allocated = metrics.gauge_vec(
         "kube_apiserver_clusterip_allocator_allocated_ips",
         "Cluster IPs in use.",
+        &["cidr"],
     )?;
-    let available = gauge(
+    let available = metrics.gauge_vec(
         "kube_apiserver_clusterip_allocator_available_ips",
         "Cluster IPs that are free.",
+        &["cidr"],
     )?;
     Ok(async move {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use daemon::Shutdown;
-use prometheus::{GaugeVec, IntGauge, Opts, Registry};
+use daemon::metrics::RegistryExt;
+use prometheus::{GaugeVec, IntGauge, Registry};
 use store::quota::QuotaStore;
 
 /// The default quota is memory divided by this. The server needs up to four times the objects' size for history, cached
@@ -68,21 +69,18 @@ struct StoreSizeGauges {
 
 impl StoreSizeGauges {
     fn new(registry: &Registry) -> prometheus::Result<Self> {
-        let gauges = Self {
-            size: IntGauge::new(
+        Ok(Self {
+            size: registry.int_gauge(
                 "etcd_mvcc_db_total_size_in_bytes",
                 "Total size of all objects in bytes.",
             )?,
-            storage: GaugeVec::new(
-                Opts::new("apiserver_storage_size_bytes", "Total size of all objects in bytes."),
+            storage: registry.gauge_vec(
+                "apiserver_storage_size_bytes",
+                "Total size of all objects in bytes.",
                 &["storage_cluster_id"],
             )?,
-            quota: IntGauge::new("etcd_server_quota_backend_bytes", "Storage quota in bytes.")?,
-        };
-        registry.register(Box::new(gauges.size.clone()))?;
-        registry.register(Box::new(gauges.storage.clone()))?;
-        registry.register(Box::new(gauges.quota.clone()))?;
-        Ok(gauges)
+            quota: registry.int_gauge("etcd_server_quota_backend_bytes", "Storage quota in bytes.")?,
+        })
     }
 
     fn set(&self, used: u64, quota: u64) {

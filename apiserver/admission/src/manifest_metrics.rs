@@ -1,5 +1,6 @@
 //! Metrics of the plugins' `staticManifestsDir`, with upstream's names and labels.
 
+use daemon::metrics::RegistryExt;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts, Registry};
 use sha2::{Digest, Sha256};
 
@@ -27,15 +28,11 @@ impl ManifestMetrics {
             "When admission manifests were last reloaded, Unix time.",
         );
         let loaded = options("last_config_info", "Hash of the admission manifests in effect.");
-        let metrics = Self {
-            reloads: IntCounterVec::new(reloads, &["plugin", "status"])?,
-            last_reload: IntGaugeVec::new(last_reload, &["plugin", "status"])?,
-            loaded: IntGaugeVec::new(loaded, &["plugin", "hash"])?,
-        };
-        registry.register(Box::new(metrics.reloads.clone()))?;
-        registry.register(Box::new(metrics.last_reload.clone()))?;
-        registry.register(Box::new(metrics.loaded.clone()))?;
-        Ok(metrics)
+        Ok(Self {
+            reloads: registry.registered(IntCounterVec::new(reloads, &["plugin", "status"])?)?,
+            last_reload: registry.registered(IntGaugeVec::new(last_reload, &["plugin", "status"])?)?,
+            loaded: registry.registered(IntGaugeVec::new(loaded, &["plugin", "hash"])?)?,
+        })
     }
 
     pub(crate) fn record_reload(&self, plugin: &str, succeeded: bool) {

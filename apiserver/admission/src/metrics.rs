@@ -3,7 +3,8 @@
 use std::sync::OnceLock;
 use std::time::Instant;
 
-use prometheus::{Histogram, HistogramOpts, HistogramVec, Registry};
+use daemon::metrics::RegistryExt;
+use prometheus::{Histogram, HistogramVec, Registry};
 use registry::admission::AdmissionOperation;
 
 const BUCKETS: [f64; 6] = [0.005, 0.025, 0.1, 0.5, 1.0, 2.5];
@@ -20,20 +21,17 @@ impl Metrics {
     ///
     /// If a name is registered twice.
     pub fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let make = |name: &str, help: &str, labels: &[&str]| {
-            let histogram = HistogramVec::new(HistogramOpts::new(name, help).buckets(BUCKETS.to_vec()), labels)?;
-            registry.register(Box::new(histogram.clone()))?;
-            Ok::<_, prometheus::Error>(histogram)
-        };
         Ok(Self {
-            plugins: make(
+            plugins: registry.histogram_vec(
                 "apiserver_admission_controller_admission_duration_seconds",
                 "Admission controller latency histogram in seconds, identified by name and broken out for each operation and API resource and type (validate or admit).",
+                &BUCKETS,
                 &["type", "operation", "rejected", "name"],
             )?,
-            steps: make(
+            steps: registry.histogram_vec(
                 "apiserver_admission_step_admission_duration_seconds",
                 "Admission sub-step latency histogram in seconds, broken out for each operation and API resource and step type (validate or admit).",
+                &BUCKETS,
                 &["type", "operation", "rejected"],
             )?,
         })

@@ -17,8 +17,9 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use daemon::Shutdown;
+use daemon::metrics::RegistryExt;
 use parking_lot::Mutex;
-use prometheus::{IntCounterVec, Opts};
+use prometheus::IntCounterVec;
 use prost::Message;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -244,23 +245,17 @@ impl EncryptionKeys {
             state: ArcSwap::from_pointee(EncryptionState::new(config)?),
             opened: Mutex::default(),
             stale: AtomicBool::default(),
-            operations: IntCounterVec::new(
-                Opts::new(
-                    "apiserver_storage_transformation_operations_total",
-                    "Encryptions and decryptions of stored data.",
-                ),
+            operations: metrics.int_counter_vec(
+                "apiserver_storage_transformation_operations_total",
+                "Encryptions and decryptions of stored data.",
                 &["status", "transformation_type", "transformer_prefix"],
             )?,
-            reloads: IntCounterVec::new(
-                Opts::new(
-                    "apiserver_encryption_config_controller_automatic_reloads_total",
-                    "Reloads of the encryption configuration.",
-                ),
+            reloads: metrics.int_counter_vec(
+                "apiserver_encryption_config_controller_automatic_reloads_total",
+                "Reloads of the encryption configuration.",
                 &["status"],
             )?,
         };
-        metrics.register(Box::new(keys.operations.clone()))?;
-        metrics.register(Box::new(keys.reloads.clone()))?;
         Ok(Arc::new(keys))
     }
 

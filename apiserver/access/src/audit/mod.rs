@@ -16,9 +16,10 @@ use std::future::Future;
 use std::sync::Arc;
 
 use api::Error;
+use daemon::metrics::RegistryExt;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntCounterVec, Opts};
+use prometheus::{IntCounter, IntCounterVec};
 use serde_json::{Value, json};
 use types::access::{RequestAttributes, UserInfo};
 
@@ -148,22 +149,17 @@ impl Auditor {
         let auditor = Auditor {
             policy,
             sinks,
-            events: IntCounter::new(
+            events: metrics.int_counter(
                 "apiserver_audit_event_total",
                 "Audit events generated and sent to the backends.",
             )?,
-            levels: IntCounterVec::new(
-                Opts::new("apiserver_audit_level_total", "Policy levels of requests."),
-                &["level"],
-            )?,
-            lost: IntCounterVec::new(
-                Opts::new("apiserver_audit_error_total", "Audit events that were lost."),
+            levels: metrics.int_counter_vec("apiserver_audit_level_total", "Policy levels of requests.", &["level"])?,
+            lost: metrics.int_counter_vec(
+                "apiserver_audit_error_total",
+                "Audit events that were lost.",
                 &["plugin"],
             )?,
         };
-        metrics.register(Box::new(auditor.events.clone()))?;
-        metrics.register(Box::new(auditor.levels.clone()))?;
-        metrics.register(Box::new(auditor.lost.clone()))?;
         Ok(Arc::new(auditor))
     }
 

@@ -25,10 +25,11 @@ use std::time::{Duration, Instant};
 use api::Error;
 use async_trait::async_trait;
 use daemon::config::ConfigError;
+use daemon::metrics::RegistryExt;
 use daemon::tls::ServerTls;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use prometheus::{Histogram, HistogramOpts, Registry};
+use prometheus::{Histogram, Registry};
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 use types::access::{Authenticator, Credentials, UserInfo};
@@ -106,12 +107,11 @@ impl AuthenticatorChain {
     ///
     /// A metric is already registered.
     pub fn with_metrics(mut self, registry: &Registry) -> Result<Self, prometheus::Error> {
-        let options = HistogramOpts::new(
+        let expiry = registry.histogram(
             "apiserver_client_certificate_expiration_seconds",
             "Remaining lifetime of the client certificates that authenticate requests.",
-        );
-        let expiry = Histogram::with_opts(options.buckets(EXPIRY_BUCKETS.to_vec()))?;
-        registry.register(Box::new(expiry.clone()))?;
+            EXPIRY_BUCKETS,
+        )?;
         self.expiry = Some(expiry);
         Ok(self)
     }

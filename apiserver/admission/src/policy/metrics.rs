@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts, Registry};
+use daemon::metrics::RegistryExt;
+use prometheus::{HistogramVec, IntCounterVec, Registry};
 use registry::admission::AdmissionOperation;
 
 const POLICY_BUCKETS: &[f64] = &[5e-7, 0.001, 0.01, 0.1, 1.0];
@@ -39,14 +40,12 @@ pub(super) struct PolicyCheckMetrics {
 impl PolicyCheckMetrics {
     fn new(registry: &Registry, subsystem: &str, labels: &[&str]) -> Result<Self, prometheus::Error> {
         Ok(Self {
-            total: counter(
-                registry,
+            total: registry.int_counter_vec(
                 &format!("{subsystem}_check_total"),
                 "Checks of admission policies, by policy, binding and outcome.",
                 labels,
             )?,
-            time: histogram(
-                registry,
+            time: registry.histogram_vec(
                 &format!("{subsystem}_check_duration_seconds"),
                 "Time that a check of an admission policy took, by policy, binding and outcome.",
                 POLICY_BUCKETS,
@@ -71,27 +70,23 @@ impl PolicyMetrics {
         let condition = &["name", "kind", "type", "operation"];
         let checks = ["policy", "policy_binding", "error_type", "enforcement_action"];
         Ok(Self {
-            conditions: histogram(
-                registry,
+            conditions: registry.histogram_vec(
                 "apiserver_admission_match_condition_evaluation_seconds",
                 "Time that the match conditions of a webhook or policy took.",
                 &[0.001, 0.005, 0.01, 0.025, 0.1, 0.2, 0.25],
                 condition,
             )?,
-            condition_errors: counter(
-                registry,
+            condition_errors: registry.int_counter_vec(
                 "apiserver_admission_match_condition_evaluation_errors_total",
                 "Match conditions of a webhook or policy that failed.",
                 condition,
             )?,
-            exclusions: counter(
-                registry,
+            exclusions: registry.int_counter_vec(
                 "apiserver_admission_match_condition_exclusions_total",
                 "Requests excluded from a webhook or policy by its match conditions.",
                 condition,
             )?,
-            pod_security: counter(
-                registry,
+            pod_security: registry.int_counter_vec(
                 "pod_security_evaluations_total",
                 "Pods and pod templates that PodSecurity evaluated. The modes audit and warn count only violations.",
                 &[
@@ -129,22 +124,4 @@ impl PolicyMetrics {
             self.exclusions.with_label_values(&labels).inc();
         }
     }
-}
-
-fn histogram(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-    buckets: &[f64],
-    labels: &[&str],
-) -> Result<HistogramVec, prometheus::Error> {
-    let histogram = HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets.to_vec()), labels)?;
-    registry.register(Box::new(histogram.clone()))?;
-    Ok(histogram)
-}
-
-fn counter(registry: &Registry, name: &str, help: &str, labels: &[&str]) -> Result<IntCounterVec, prometheus::Error> {
-    let counter = IntCounterVec::new(Opts::new(name, help), labels)?;
-    registry.register(Box::new(counter.clone()))?;
-    Ok(counter)
 }

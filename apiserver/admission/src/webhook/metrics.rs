@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts, Registry};
+use daemon::metrics::RegistryExt;
+use prometheus::{HistogramVec, IntCounterVec, Registry};
 use registry::admission::AdmissionOperation;
 
 use super::hooks::{ConfiguredWebhook, WebhookPhase};
@@ -26,43 +27,30 @@ pub(super) struct WebhookMetrics {
 
 impl WebhookMetrics {
     pub(super) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let buckets = vec![0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
-        let this = Self {
-            duration: HistogramVec::new(
-                HistogramOpts::new(
-                    "apiserver_admission_webhook_admission_duration_seconds",
-                    "Admission webhook latency histogram in seconds, identified by name and broken out for each operation and API resource and type (validate or admit).",
-                )
-                .buckets(buckets),
+        let buckets = [0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
+        Ok(Self {
+            duration: registry.histogram_vec(
+                "apiserver_admission_webhook_admission_duration_seconds",
+                "Admission webhook latency histogram in seconds, identified by name and broken out for each operation and API resource and type (validate or admit).",
+                &buckets,
                 &["name", "type", "operation", "rejected"],
             )?,
-            requests: IntCounterVec::new(
-                Opts::new(
-                    "apiserver_admission_webhook_request_total",
-                    "Admission webhook request total, identified by name and broken out for each admission type (validating or mutating) and operation. Additional labels specify whether the request was rejected or not and an HTTP status code. Codes greater than 600 are truncated to 600, to keep the metrics cardinality bounded.",
-                ),
+            requests: registry.int_counter_vec(
+                "apiserver_admission_webhook_request_total",
+                "Admission webhook request total, identified by name and broken out for each admission type (validating or mutating) and operation. Additional labels specify whether the request was rejected or not and an HTTP status code. Codes greater than 600 are truncated to 600, to keep the metrics cardinality bounded.",
                 &["name", "type", "operation", "code", "rejected"],
             )?,
-            rejections: IntCounterVec::new(
-                Opts::new(
-                    "apiserver_admission_webhook_rejection_count",
-                    "Admission webhook rejection count, identified by name and broken out for each admission type (validating or admit) and operation. Additional labels specify an error type (calling_webhook_error or apiserver_internal_error if an error occurred; no_error otherwise) and optionally a non-zero rejection code if the webhook rejects the request with an HTTP status code (honored by the apiserver when the code is greater or equal to 400). Codes greater than 600 are truncated to 600, to keep the metrics cardinality bounded.",
-                ),
+            rejections: registry.int_counter_vec(
+                "apiserver_admission_webhook_rejection_count",
+                "Admission webhook rejection count, identified by name and broken out for each admission type (validating or admit) and operation. Additional labels specify an error type (calling_webhook_error or apiserver_internal_error if an error occurred; no_error otherwise) and optionally a non-zero rejection code if the webhook rejects the request with an HTTP status code (honored by the apiserver when the code is greater or equal to 400). Codes greater than 600 are truncated to 600, to keep the metrics cardinality bounded.",
                 &["name", "type", "operation", "error_type", "rejection_code"],
             )?,
-            open: IntCounterVec::new(
-                Opts::new(
-                    "apiserver_admission_webhook_fail_open_count",
-                    "Admission webhook fail open count, identified by name and broken out for each admission type (validating or mutating).",
-                ),
+            open: registry.int_counter_vec(
+                "apiserver_admission_webhook_fail_open_count",
+                "Admission webhook fail open count, identified by name and broken out for each admission type (validating or mutating).",
                 &["name", "type"],
             )?,
-        };
-        registry.register(Box::new(this.duration.clone()))?;
-        registry.register(Box::new(this.requests.clone()))?;
-        registry.register(Box::new(this.rejections.clone()))?;
-        registry.register(Box::new(this.open.clone()))?;
-        Ok(this)
+        })
     }
 
     pub(super) fn observe(

@@ -15,12 +15,13 @@ use api::Error;
 use arc_swap::ArcSwap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use daemon::metrics::RegistryExt;
 use egress::tls::{ClientIdentity, TrustRoots};
 use egress::{Destination, Egress, EgressClient, EgressTarget, ServiceReference, TargetError};
 use http::{HeaderMap, HeaderName, StatusCode};
 use kinds::api_service_condition::AvailableCondition;
 use parking_lot::Mutex;
-use prometheus::{IntCounterVec, IntGaugeVec, Opts};
+use prometheus::{IntCounterVec, IntGaugeVec};
 use serde_json::Value;
 use types::access::UserInfo;
 use types::field::text;
@@ -196,20 +197,18 @@ impl Aggregator {
     ///
     /// A metric is already registered.
     pub fn with_metrics(mut self, registry: &prometheus::Registry) -> Result<Self, prometheus::Error> {
-        let unavailable = Opts::new(
-            "aggregator_unavailable_apiservice",
-            "API services that are not available.",
-        );
-        let gone = Opts::new(
-            "aggregator_unavailable_apiservice_total",
-            "How often API services became unavailable.",
-        );
         let metrics = AggregatorMetrics {
-            unavailable: IntGaugeVec::new(unavailable, &["name"])?,
-            gone: IntCounterVec::new(gone, &["name", "reason"])?,
+            unavailable: registry.int_gauge_vec(
+                "aggregator_unavailable_apiservice",
+                "API services that are not available.",
+                &["name"],
+            )?,
+            gone: registry.int_counter_vec(
+                "aggregator_unavailable_apiservice_total",
+                "How often API services became unavailable.",
+                &["name", "reason"],
+            )?,
         };
-        registry.register(Box::new(metrics.unavailable.clone()))?;
-        registry.register(Box::new(metrics.gone.clone()))?;
         self.metrics = Some(metrics);
         Ok(self)
     }

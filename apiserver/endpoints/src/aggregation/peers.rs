@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use api::Error;
 use arc_swap::ArcSwap;
+use daemon::metrics::RegistryExt;
 use egress::tls::{self, TrustRoots};
 use egress::{CallLimits, EgressClient};
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use prometheus::{IntCounterVec, Opts};
+use prometheus::IntCounterVec;
 use registry::Registry;
 use serde_json::Value;
 use store::ReadAt;
@@ -55,12 +56,11 @@ impl PeerProxy {
     ///
     /// The metric is already registered.
     pub fn new(metrics: &prometheus::Registry) -> prometheus::Result<Self> {
-        let options = Opts::new(
+        let rerouted = metrics.int_counter_vec(
             "apiserver_rerouted_request_total",
             "Requests forwarded to another API server.",
-        );
-        let rerouted = IntCounterVec::new(options, &["code", "group", "version", "resource"])?;
-        metrics.register(Box::new(rerouted.clone()))?;
+            &["code", "group", "version", "resource"],
+        )?;
         Ok(Self {
             peers: ArcSwap::default(),
             rerouted,

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use prometheus::core::Collector;
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-};
+use daemon::metrics::RegistryExt;
+use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use super::dispatch::RejectReason;
 use super::shares::SeatBounds;
@@ -54,81 +52,66 @@ impl Drop for QueuedGuard {
 
 impl FlowControlMetrics {
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        fn register<C: Collector + Clone + 'static>(
-            registry: &Registry,
-            metric: Result<C, prometheus::Error>,
-        ) -> Result<C, prometheus::Error> {
-            let metric = metric?;
-            registry.register(Box::new(metric.clone()))?;
-            Ok(metric)
-        }
-        let name = |name: &str| format!("apiserver_flowcontrol_{name}");
-        let counter = |what: &str, help: &str, labels: &[&str]| {
-            register(registry, IntCounterVec::new(Opts::new(name(what), help), labels))
-        };
-        let gauge = |what: &str, help: &str, labels: &[&str]| {
-            register(registry, IntGaugeVec::new(Opts::new(name(what), help), labels))
-        };
-        let histogram = |what: &str, help: &str, labels: &[&str]| {
-            register(
-                registry,
-                HistogramVec::new(HistogramOpts::new(name(what), help).buckets(BUCKETS.to_vec()), labels),
-            )
-        };
         let level = &LABELS[..1];
         Ok(Self {
-            refused: counter(
-                "rejected_requests_total",
+            refused: registry.int_counter_vec(
+                "apiserver_flowcontrol_rejected_requests_total",
                 "Requests rejected by priority and fairness.",
                 &["priority_level", "flow_schema", "reason"],
             )?,
-            dispatched: counter(
-                "dispatched_requests_total",
+            dispatched: registry.int_counter_vec(
+                "apiserver_flowcontrol_dispatched_requests_total",
                 "Requests dispatched by priority and fairness.",
                 LABELS,
             )?,
-            queued: gauge(
-                "current_inqueue_requests",
+            queued: registry.int_gauge_vec(
+                "apiserver_flowcontrol_current_inqueue_requests",
                 "Requests currently waiting in a queue.",
                 LABELS,
             )?,
-            running: gauge(
-                "current_executing_requests",
+            running: registry.int_gauge_vec(
+                "apiserver_flowcontrol_current_executing_requests",
                 "Requests currently executing; watches count until they are established.",
                 LABELS,
             )?,
-            seats: gauge(
-                "current_executing_seats",
+            seats: registry.int_gauge_vec(
+                "apiserver_flowcontrol_current_executing_seats",
                 "Seats occupied by executing requests.",
                 LABELS,
             )?,
-            waits: histogram(
-                "request_wait_duration_seconds",
+            waits: registry.histogram_vec(
+                "apiserver_flowcontrol_request_wait_duration_seconds",
                 "Time that requests waited.",
+                BUCKETS,
                 &["priority_level", "flow_schema", "execute"],
             )?,
-            runs: histogram(
-                "request_execution_seconds",
+            runs: registry.histogram_vec(
+                "apiserver_flowcontrol_request_execution_seconds",
                 "Execution time of requests after dispatch.",
+                BUCKETS,
                 LABELS,
             )?,
             limits: [
-                gauge(
-                    "nominal_limit_seats",
+                registry.int_gauge_vec(
+                    "apiserver_flowcontrol_nominal_limit_seats",
                     "Nominal seats of a priority level, without lending or borrowing.",
                     level,
                 )?,
-                gauge(
-                    "lower_limit_seats",
+                registry.int_gauge_vec(
+                    "apiserver_flowcontrol_lower_limit_seats",
                     "Lower bound on the seats of a priority level.",
                     level,
                 )?,
-                gauge(
-                    "upper_limit_seats",
+                registry.int_gauge_vec(
+                    "apiserver_flowcontrol_upper_limit_seats",
                     "Upper bound on the seats of a priority level.",
                     level,
                 )?,
-                gauge("current_limit_seats", "Current seats of a priority level.", level)?,
+                registry.int_gauge_vec(
+                    "apiserver_flowcontrol_current_limit_seats",
+                    "Current seats of a priority level.",
+                    level,
+                )?,
             ],
         })
     }

@@ -17,8 +17,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use daemon::metrics::RegistryExt;
 use parking_lot::Mutex;
-use prometheus::{IntGauge, IntGaugeVec, Opts};
+use prometheus::IntGauge;
 use types::access::{RequestAttributes, UserInfo};
 
 use dispatch::LimitResponse;
@@ -116,12 +117,11 @@ impl FlowControl {
     ///
     /// If a metric is registered twice.
     pub fn new(limits: InflightLimits, registry: &prometheus::Registry) -> Result<Self, prometheus::Error> {
-        let options = Opts::new(
+        let queued = registry.int_gauge_vec(
             "apiserver_current_inqueue_requests",
             "Requests currently waiting in any queue.",
-        );
-        let queued = IntGaugeVec::new(options, &["request_kind"])?;
-        registry.register(Box::new(queued.clone()))?;
+            &["request_kind"],
+        )?;
         let control = Self {
             queued: ["mutating", "readOnly"].map(|kind| queued.with_label_values(&[kind])),
             limits,

@@ -10,13 +10,11 @@ use std::time::{Duration, Instant};
 use api::Error;
 use api::resources::ResourceInfo;
 use bytes::Bytes;
+use daemon::metrics::RegistryExt;
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use parking_lot::RwLock;
-use prometheus::core::Collector;
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-};
+use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use super::ServerState;
 use super::body::{Body, BodyError, Request, Response};
@@ -114,15 +112,6 @@ impl WatchMeter {
     }
 }
 
-fn register<C: Collector + Clone + 'static>(
-    registry: &Registry,
-    collector: Result<C, prometheus::Error>,
-) -> Result<C, prometheus::Error> {
-    let collector = collector?;
-    registry.register(Box::new(collector.clone()))?;
-    Ok(collector)
-}
-
 impl ServerMetrics {
     /// Registers all metrics.
     ///
@@ -130,76 +119,68 @@ impl ServerMetrics {
     ///
     /// A metric is already registered.
     pub fn new(registry: Registry) -> Result<Self, prometheus::Error> {
-        let counter = |name: &str, help: &str, labels: &[&str]| {
-            register(&registry, IntCounterVec::new(Opts::new(name, help), labels))
-        };
-        let gauge = |name: &str, help: &str, labels: &[&str]| {
-            register(&registry, IntGaugeVec::new(Opts::new(name, help), labels))
-        };
-        let histogram = |name: &str, help: &str, buckets: &[f64], labels: &[&str]| {
-            register(
-                &registry,
-                HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets.to_vec()), labels),
-            )
-        };
         Ok(Self {
-            requests: counter(
+            requests: registry.int_counter_vec(
                 "apiserver_request_total",
                 "Requests by verb, resource and response code.",
                 LABELS,
             )?,
-            durations: histogram(
+            durations: registry.histogram_vec(
                 "apiserver_request_duration_seconds",
                 "Request latency in seconds.",
                 BUCKETS,
                 &LABELS[..LABELS.len() - 1],
             )?,
-            own_durations: histogram(
+            own_durations: registry.histogram_vec(
                 "apiserver_request_sli_duration_seconds",
                 "Request latency in seconds, excluding priority and fairness queue wait.",
                 BUCKETS,
                 REQUEST_LABELS,
             )?,
-            sizes: histogram(
+            sizes: registry.histogram_vec(
                 "apiserver_response_sizes",
                 "Response sizes in bytes.",
                 SIZES,
                 REQUEST_LABELS,
             )?,
-            long_running: gauge(
+            long_running: registry.int_gauge_vec(
                 "apiserver_longrunning_requests",
                 "Active long-running requests.",
                 REQUEST_LABELS,
             )?,
-            terminations: counter(
+            terminations: registry.int_counter_vec(
                 "apiserver_request_terminations_total",
                 "Requests that the server terminated in self-defense, due to overload or timeout.",
                 &[REQUEST_LABELS, &["code"]].concat(),
             )?,
-            inflight: gauge(
+            inflight: registry.int_gauge_vec(
                 "apiserver_current_inflight_requests",
                 "Requests currently in flight.",
                 &["request_kind"],
             )?,
-            deprecated: gauge(
+            deprecated: registry.int_gauge_vec(
                 "apiserver_requested_deprecated_apis",
                 "1 for each deprecated API that has been requested.",
                 &["group", "version", "resource", "subresource", "removed_release"],
             )?,
-            attempts: counter("authentication_attempts", "Authentication attempts.", &["result"])?,
-            attempt_durations: histogram(
+            attempts: registry.int_counter_vec("authentication_attempts", "Authentication attempts.", &["result"])?,
+            attempt_durations: registry.histogram_vec(
                 "authentication_duration_seconds",
                 "Authentication latency in seconds.",
                 IDENTITY_BUCKETS,
                 &["result"],
             )?,
-            users: counter(
+            users: registry.int_counter_vec(
                 "authenticated_user_requests",
                 "Authenticated requests by username.",
                 &["username"],
             )?,
-            decisions: counter("authorization_attempts_total", "Authorization attempts.", &["result"])?,
-            decision_durations: histogram(
+            decisions: registry.int_counter_vec(
+                "authorization_attempts_total",
+                "Authorization attempts.",
+                &["result"],
+            )?,
+            decision_durations: registry.histogram_vec(
                 "authorization_duration_seconds",
                 "Authorization latency in seconds.",
                 IDENTITY_BUCKETS,
@@ -207,26 +188,23 @@ impl ServerMetrics {
             )?,
             series: RwLock::default(),
             hasher: RandomState::new(),
-            watch_events: counter(
+            watch_events: registry.int_counter_vec(
                 "apiserver_watch_events_total",
                 "Events that were sent to watchers.",
                 WATCHED,
             )?,
-            watch_sizes: histogram(
+            watch_sizes: registry.histogram_vec(
                 "apiserver_watch_events_sizes",
                 "Bytes of events that were sent to watchers.",
                 EVENT_SIZES,
                 WATCHED,
             )?,
-            objects: gauge(
+            objects: registry.int_gauge_vec(
                 "apiserver_storage_objects",
                 "Objects in the store, when last counted.",
                 &["resource"],
             )?,
-            revision: register(
-                &registry,
-                IntGauge::new("apiserver_storage_revision", "Store revision of this server's replica."),
-            )?,
+            revision: registry.int_gauge("apiserver_storage_revision", "Store revision of this server's replica.")?,
             registry,
         })
     }
