@@ -16,10 +16,11 @@ use daemon::Shutdown;
 use daemon::cli::RestartRequired;
 use daemon::health::HealthScope;
 use daemon::http::AdminServer;
+use daemon::metrics::RegistryExt;
 use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
 use kube_controller_manager_shared::setup::ControllerSetup;
 use kube_controller_manager_storage::{storage_metrics, volume_metrics};
-use prometheus::{IntGaugeVec, Opts, Registry};
+use prometheus::Registry;
 
 use config::{Config, LeaderElectionConfig};
 use controllers::ControllerInputs;
@@ -111,12 +112,11 @@ async fn run_with_leader_election(
     registry: &Registry,
     shutdown: &Shutdown,
 ) -> anyhow::Result<()> {
-    let opts = Opts::new(
+    let status = registry.int_gauge_vec(
         "leader_election_master_status",
         "1 if this process is the leader, otherwise 0",
-    );
-    let status = IntGaugeVec::new(opts, &["name"])?;
-    registry.register(Box::new(status.clone()))?;
+        &["name"],
+    )?;
     let status = status.with_label_values(&[NAME]);
 
     // The election outlives the controllers: another manager may start only after this one's last write.
