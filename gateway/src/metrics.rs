@@ -4,9 +4,10 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use api::ObjectKey;
+use daemon::metrics::RegistryExt;
 use http::StatusCode;
 use prometheus::core::Collector as _;
-use prometheus::{GaugeVec, Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::{GaugeVec, Histogram, IntCounterVec, IntGauge, Registry};
 
 use crate::actions::{RouteAction, RouteOwner};
 use crate::certificates::CertificateCache;
@@ -46,48 +47,33 @@ impl Metrics {
     ///
     /// If a name is already registered.
     pub fn new(registry: &Registry) -> prometheus::Result<Self> {
-        let metrics = Self {
-            requests: IntCounterVec::new(
-                Opts::new(
-                    "gateway_requests_total",
-                    "Number of requests by route, service and response status class.",
-                ),
+        Ok(Self {
+            requests: registry.int_counter_vec(
+                "gateway_requests_total",
+                "Number of requests by route, service and response status class.",
                 &LABELS,
             )?,
-            duration: Histogram::with_opts(
-                HistogramOpts::new(
-                    "gateway_request_duration_seconds",
-                    "Time until the response headers are available.",
-                )
-                .buckets(prometheus::exponential_buckets(0.0005, 2.0, 18)?),
+            duration: registry.histogram(
+                "gateway_request_duration_seconds",
+                "Time until the response headers are available.",
+                &prometheus::exponential_buckets(0.0005, 2.0, 18)?,
             )?,
-            routes: IntGauge::new("gateway_routes", "Number of active routing rules.")?,
-            certificates: GaugeVec::new(
-                Opts::new(
-                    "gateway_certificate_end_timestamp_seconds",
-                    "Expiry time of the certificate in a Secret, as a Unix timestamp.",
-                ),
+            routes: registry.int_gauge("gateway_routes", "Number of active routing rules.")?,
+            certificates: registry.gauge_vec(
+                "gateway_certificate_end_timestamp_seconds",
+                "Expiry time of the certificate in a Secret, as a Unix timestamp.",
                 &["namespace", "secret"],
             )?,
-            certificate_starts: GaugeVec::new(
-                Opts::new(
-                    "gateway_certificate_start_timestamp_seconds",
-                    "Start of the validity of the certificate in a Secret, as a Unix timestamp.",
-                ),
+            certificate_starts: registry.gauge_vec(
+                "gateway_certificate_start_timestamp_seconds",
+                "Start of the validity of the certificate in a Secret, as a Unix timestamp.",
                 &["namespace", "secret"],
             )?,
-            upgraded: IntGauge::new(
+            upgraded: registry.int_gauge(
                 "gateway_upgraded_connections",
                 "Number of open connections upgraded from HTTP, such as WebSockets.",
             )?,
-        };
-        registry.register(Box::new(metrics.requests.clone()))?;
-        registry.register(Box::new(metrics.duration.clone()))?;
-        registry.register(Box::new(metrics.routes.clone()))?;
-        registry.register(Box::new(metrics.certificates.clone()))?;
-        registry.register(Box::new(metrics.certificate_starts.clone()))?;
-        registry.register(Box::new(metrics.upgraded.clone()))?;
-        Ok(metrics)
+        })
     }
 
     pub(crate) fn record_response(

@@ -11,6 +11,7 @@ use api::meta::ObjectMeta;
 use client::{Client, EventRecorder, EventType};
 use controller::WRITE_BUDGET_EXHAUSTED;
 use controller::budget::{BudgetLimits, WriteBudget, is_refusal};
+use daemon::metrics::RegistryExt;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, Registry};
 use tokio::time::Instant;
@@ -126,11 +127,10 @@ impl StatusBudget {
     ///
     /// If its name is already registered.
     pub(crate) fn new(client: &Client, host: &str, registry: &Registry) -> prometheus::Result<Self> {
-        let pauses = IntCounter::new(
+        let pauses = registry.int_counter(
             "gateway_status_write_pauses_total",
             "Number of times the status updates of an object were paused because they were rejected or overwritten.",
         )?;
-        registry.register(Box::new(pauses.clone()))?;
         Ok(StatusBudget {
             ledger: Mutex::default(),
             events: EventRecorder::new(client, "keelson-gateway", host),
