@@ -1,7 +1,8 @@
 //! Per-container probe metrics, on a separate endpoint because there are many. They are removed with their pod.
 
 use api::core::v1::Pod;
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts, Registry};
+use daemon::metrics::RegistryExt;
+use prometheus::{HistogramVec, IntCounterVec, Registry};
 use std::time::Duration;
 
 const RESULTS: [&str; 2] = ["successful", "failed"];
@@ -23,19 +24,17 @@ fn names(pod: &Pod) -> [&str; 3] {
 impl ProbeMetrics {
     pub(super) fn new() -> Result<Self, prometheus::Error> {
         let registry = Registry::new();
-        let total = IntCounterVec::new(
-            Opts::new(
-                "prober_probe_total",
-                "Number of probes of a container by type and result.",
-            ),
+        let total = registry.int_counter_vec(
+            "prober_probe_total",
+            "Number of probes of a container by type and result.",
             &["probe_type", "result", "container", "pod", "namespace", "pod_uid"],
         )?;
-        let duration = HistogramVec::new(
-            HistogramOpts::new("prober_probe_duration_seconds", "Duration of a container's probes."),
+        let duration = registry.histogram_vec(
+            "prober_probe_duration_seconds",
+            "Duration of a container's probes.",
+            prometheus::DEFAULT_BUCKETS,
             &["probe_type", "container", "pod", "namespace"],
         )?;
-        registry.register(Box::new(total.clone()))?;
-        registry.register(Box::new(duration.clone()))?;
         Ok(Self {
             registry,
             total,
