@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+use daemon::metrics::RegistryExt;
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
 use crate::queue::QueueDepth;
 
@@ -28,11 +29,6 @@ impl Metrics {
     ///
     /// Fails if a name is already registered, which is a programming error.
     pub(crate) fn new(registry: &Registry, profile: &str) -> prometheus::Result<Self> {
-        let histogram = |name: &str, help: &str, buckets: Vec<f64>| -> prometheus::Result<Histogram> {
-            let histogram = Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?;
-            registry.register(Box::new(histogram.clone()))?;
-            Ok(histogram)
-        };
         let attempts = IntCounterVec::new(
             Opts::new(
                 "scheduler_schedule_attempts_total",
@@ -41,27 +37,27 @@ impl Metrics {
             .const_label("profile", profile),
             &["result"],
         )?;
-        registry.register(Box::new(attempts.clone()))?;
-        let pending = IntGaugeVec::new(
-            Opts::new("scheduler_pending_pods", "Number of pending pods, by the queue type."),
+        let attempts = registry.registered(attempts)?;
+        let pending = registry.int_gauge_vec(
+            "scheduler_pending_pods",
+            "Number of pending pods, by the queue type.",
             &["queue"],
         )?;
-        registry.register(Box::new(pending.clone()))?;
         Ok(Self {
-            attempt_duration: histogram(
+            attempt_duration: registry.histogram(
                 "scheduler_scheduling_attempt_duration_seconds",
                 "Scheduling attempt latency in seconds (scheduling algorithm).",
-                prometheus::exponential_buckets(0.000_01, 2.0, 18)?,
+                &prometheus::exponential_buckets(0.000_01, 2.0, 18)?,
             )?,
-            sli_duration: histogram(
+            sli_duration: registry.histogram(
                 "scheduler_pod_scheduling_sli_duration_seconds",
                 "Latency from a pod's entry into the queue to its binding, in seconds.",
-                prometheus::exponential_buckets(0.001, 2.0, 20)?,
+                &prometheus::exponential_buckets(0.001, 2.0, 20)?,
             )?,
-            attempts_per_pod: histogram(
+            attempts_per_pod: registry.histogram(
                 "scheduler_pod_scheduling_attempts",
                 "Number of attempts to successfully schedule a pod.",
-                prometheus::exponential_buckets(1.0, 2.0, 5)?,
+                &prometheus::exponential_buckets(1.0, 2.0, 5)?,
             )?,
             scheduled: attempts.with_label_values(&["scheduled"]),
             unschedulable: attempts.with_label_values(&["unschedulable"]),
