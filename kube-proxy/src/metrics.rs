@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use prometheus::{Gauge, HistogramOpts, HistogramVec, IntCounter, IntGauge, Opts, Registry};
+use daemon::metrics::RegistryExt;
+use prometheus::{Gauge, HistogramVec, IntCounter, IntGauge, Registry};
 
 #[derive(Clone, Debug)]
 pub(crate) struct ProxyMetrics {
@@ -21,13 +22,10 @@ impl ProxyMetrics {
     ///
     /// If a metric name is already registered.
     pub(crate) fn new(registry: &Registry) -> prometheus::Result<Self> {
-        let name = |name: &str| format!("kubeproxy_{name}");
-        let sync_duration = HistogramVec::new(
-            HistogramOpts::new(
-                name("sync_proxy_rules_duration_seconds"),
-                "SyncProxyRules latency in seconds.",
-            )
-            .buckets(prometheus::exponential_buckets(0.001, 2.0, 15)?),
+        let sync_duration = registry.histogram_vec(
+            "kubeproxy_sync_proxy_rules_duration_seconds",
+            "SyncProxyRules latency in seconds.",
+            &prometheus::exponential_buckets(0.001, 2.0, 15)?,
             &["ip_family"],
         )?;
         // Upstream's buckets: fine below a second, then coarser up to five minutes.
@@ -35,50 +33,39 @@ impl ProxyMetrics {
         buckets.extend((1..60).map(f64::from));
         buckets.extend((60..120).step_by(5).map(f64::from));
         buckets.extend((120..=300).step_by(30).map(f64::from));
-        let network_programming = prometheus::Histogram::with_opts(
-            HistogramOpts::new(
-                name("network_programming_duration_seconds"),
-                "In Cluster Network Programming Latency in seconds.",
-            )
-            .buckets(buckets),
+        let network_programming = registry.histogram(
+            "kubeproxy_network_programming_duration_seconds",
+            "In Cluster Network Programming Latency in seconds.",
+            &buckets,
         )?;
-        let metrics = Self {
+        Ok(Self {
             sync_duration,
             network_programming,
-            last_sync: Gauge::with_opts(Opts::new(
-                name("sync_proxy_rules_last_timestamp_seconds"),
+            last_sync: registry.gauge(
+                "kubeproxy_sync_proxy_rules_last_timestamp_seconds",
                 "The last time proxy rules were successfully synced.",
-            ))?,
-            last_queued: Gauge::with_opts(Opts::new(
-                name("sync_proxy_rules_last_queued_timestamp_seconds"),
+            )?,
+            last_queued: registry.gauge(
+                "kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds",
                 "The last time a sync of proxy rules was queued.",
-            ))?,
-            failures: IntCounter::with_opts(Opts::new(
-                name("sync_proxy_rules_nftables_sync_failures_total"),
+            )?,
+            failures: registry.int_counter(
+                "kubeproxy_sync_proxy_rules_nftables_sync_failures_total",
                 "Cumulative proxy nftables sync failures.",
-            ))?,
-            service_changes: IntCounter::with_opts(Opts::new(
-                name("sync_proxy_rules_service_changes_total"),
+            )?,
+            service_changes: registry.int_counter(
+                "kubeproxy_sync_proxy_rules_service_changes_total",
                 "Cumulative proxy rules Service changes.",
-            ))?,
-            endpoint_changes: IntCounter::with_opts(Opts::new(
-                name("sync_proxy_rules_endpoint_changes_total"),
+            )?,
+            endpoint_changes: registry.int_counter(
+                "kubeproxy_sync_proxy_rules_endpoint_changes_total",
                 "Cumulative proxy rules Endpoint changes.",
-            ))?,
-            no_local_endpoints: IntGauge::with_opts(Opts::new(
-                name("sync_proxy_rules_no_local_endpoints_total"),
+            )?,
+            no_local_endpoints: registry.int_gauge(
+                "kubeproxy_sync_proxy_rules_no_local_endpoints_total",
                 "Number of frontends with a Local traffic policy and no endpoint on this node.",
-            ))?,
-        };
-        registry.register(Box::new(metrics.sync_duration.clone()))?;
-        registry.register(Box::new(metrics.network_programming.clone()))?;
-        registry.register(Box::new(metrics.last_sync.clone()))?;
-        registry.register(Box::new(metrics.last_queued.clone()))?;
-        registry.register(Box::new(metrics.failures.clone()))?;
-        registry.register(Box::new(metrics.service_changes.clone()))?;
-        registry.register(Box::new(metrics.endpoint_changes.clone()))?;
-        registry.register(Box::new(metrics.no_local_endpoints.clone()))?;
-        Ok(metrics)
+            )?,
+        })
     }
 
     pub(crate) fn record_sync_queued(&self) {

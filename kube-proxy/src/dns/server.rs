@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daemon::Shutdown;
+use daemon::metrics::RegistryExt;
 use isolation::{KeyedSemaphore, contain_panic};
-use prometheus::{IntCounterVec, Opts};
+use prometheus::IntCounterVec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -36,14 +37,10 @@ pub struct DnsMetrics {
 
 impl DnsMetrics {
     pub fn new(registry: &prometheus::Registry) -> prometheus::Result<Self> {
-        let counter = |name, help, label: &str| IntCounterVec::new(Opts::new(name, help), &[label]);
-        let metrics = Self {
-            requests: counter("coredns_dns_requests_total", "DNS requests received.", "proto")?,
-            responses: counter("coredns_dns_responses_total", "DNS responses sent.", "rcode")?,
-        };
-        registry.register(Box::new(metrics.requests.clone()))?;
-        registry.register(Box::new(metrics.responses.clone()))?;
-        Ok(metrics)
+        Ok(Self {
+            requests: registry.int_counter_vec("coredns_dns_requests_total", "DNS requests received.", &["proto"])?,
+            responses: registry.int_counter_vec("coredns_dns_responses_total", "DNS responses sent.", &["rcode"])?,
+        })
     }
 
     fn record_request(&self, transport: DnsTransport) {

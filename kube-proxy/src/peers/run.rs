@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
+use daemon::metrics::RegistryExt;
 use prometheus::{IntCounter, IntGauge, Registry};
 use reachability::UnreachableNodes;
 use tokio::sync::watch;
@@ -33,26 +34,21 @@ pub(crate) struct PeerMetrics {
 
 impl PeerMetrics {
     pub(crate) fn new(registry: &Registry) -> prometheus::Result<Self> {
-        let metrics = Self {
-            unreachable: IntGauge::new(
+        Ok(Self {
+            unreachable: registry.int_gauge(
                 "kubeproxy_unreachable_nodes",
                 "Nodes that have stopped answering this node's probes.",
             )?,
-            unknown: IntGauge::new(
+            unknown: registry.int_gauge(
                 "kubeproxy_unmonitored_nodes",
                 "Nodes that have never answered this node's probes.",
             )?,
-            failures: IntCounter::new(
+            failures: registry.int_counter(
                 "kubeproxy_node_failures_total",
                 "Times that a node has become unreachable from this node.",
             )?,
-            probes: IntCounter::new("kubeproxy_node_probes_total", "Probes sent to other nodes.")?,
-        };
-        registry.register(Box::new(metrics.unreachable.clone()))?;
-        registry.register(Box::new(metrics.unknown.clone()))?;
-        registry.register(Box::new(metrics.failures.clone()))?;
-        registry.register(Box::new(metrics.probes.clone()))?;
-        Ok(metrics)
+            probes: registry.int_counter("kubeproxy_node_probes_total", "Probes sent to other nodes.")?,
+        })
     }
 }
 

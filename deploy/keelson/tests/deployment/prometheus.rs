@@ -57,9 +57,7 @@ fn every_metric_in_use_is_exported_by_a_daemon() {
         .iter()
         .filter(|metric| {
             let family = metric.trim_end_matches("_bucket");
-            // kube-proxy's source spells its prefix only once.
-            let names = [family, family.trim_start_matches("kubeproxy_")];
-            !names.iter().any(|name| sources.contains(&format!("\"{name}\"")))
+            !sources.contains(&format!("\"{family}\""))
         })
         .collect();
     assert_eq!(missing, Vec::<&String>::new());
