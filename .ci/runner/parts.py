@@ -246,7 +246,7 @@ FULL: dict[str, Part] = {
             "docs/install/migrate-from-kubeadm.md",
             "docs/install/switch-components.md",
         ),
-        covers=(*HOST_CRATES, "apiserver/src", "controller-manager", "deploy/keelson", "kubelet", "libs/migration"),
+        covers=(*HOST_CRATES, "apiserver/src", "controller-manager", "deploy/keelson", "kubelet", "libs/migration-protocol"),
     ),
     "lifecycle": Part(
         LIFECYCLE,

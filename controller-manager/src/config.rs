@@ -661,9 +661,9 @@ fn autoscaling_config(flags: &Flags, file: &HpaController) -> Result<Autoscaling
 /// Parses a Go-style duration, or an ISO 8601 one for backward compatibility.
 fn parse_duration(text: &str) -> Result<Duration, String> {
     let signed = || text.parse::<jiff::SignedDuration>().ok()?.try_into().ok();
-    times::duration::parse(text)
+    time_formats::duration::parse(text)
         .or_else(signed)
-        .ok_or_else(|| times::duration::expected(text))
+        .ok_or_else(|| time_formats::duration::expected(text))
 }
 
 fn parse_cidr(text: &str) -> Result<IpNet, ConfigError> {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use isolation::KeyedSemaphore;
+use tenant_isolation::KeyedSemaphore;
 
 /// Includes the wait for a thread.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -112,7 +112,7 @@ impl CertificateCache {
             cached.is_used = true;
             return cached.pair.clone();
         }
-        let pair = isolation::contain_panic(|| parse_secret(&secret))
+        let pair = tenant_isolation::contain_panic(|| parse_secret(&secret))
             .unwrap_or_else(|panic| Err(panic.describe("certificates")));
         let cached = ParsedSecret {
             version,

@@ -208,7 +208,7 @@ fn systemd_state_directory() -> Option<PathBuf> {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    times::duration::parse(text)
+    time_formats::duration::parse(text)
         .filter(|time| !time.is_zero())
         .ok_or_else(|| "expected a duration such as 60s".to_owned())
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::core::v1::{ConfigMap, Secret, Service};
-use isolation::{Budget, Limits};
+use tenant_isolation::{Budget, Limits};
 
 /// For Ingresses, and separately for Gateway API objects.
 pub(crate) const LIMITS: Limits = Limits {

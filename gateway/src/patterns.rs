@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use isolation::Budget;
 use nginx::pattern::{self, Pattern};
 use parking_lot::Mutex;
+use tenant_isolation::Budget;
 
 use crate::paths::normalize_pattern;
 
@@ -126,7 +126,7 @@ pub(crate) fn literal_prefix(pattern: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use isolation::NamespaceBudgets;
+    use tenant_isolation::NamespaceBudgets;
 
     use super::*;
 

@@ -240,7 +240,7 @@ impl BackendRegistry {
             let port = &slot.target.port;
             if slot.target.external_name.is_none() && only.is_none_or(|only| only.contains(&port.service)) {
                 let _refreshing = slot.refreshing.lock();
-                let found = isolation::contain_panic(|| find(port, &self.unreachable.load()))
+                let found = tenant_isolation::contain_panic(|| find(port, &self.unreachable.load()))
                     .unwrap_or_else(|panic| Err(panic.describe("endpoints")));
                 slot.set_endpoints(found.unwrap_or_else(ServiceEndpoints::unusable));
             }

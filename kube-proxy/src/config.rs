@@ -291,9 +291,9 @@ struct GoDuration(Duration);
 impl TryFrom<String> for GoDuration {
     type Error = String;
     fn try_from(text: String) -> Result<Self, String> {
-        times::duration::parse(&text)
+        time_formats::duration::parse(&text)
             .map(Self)
-            .ok_or_else(|| times::duration::expected(&text))
+            .ok_or_else(|| time_formats::duration::expected(&text))
     }
 }
 

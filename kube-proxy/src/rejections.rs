@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use api::{Object, ObjectKey};
 use client::{Cache, EventRecorder, EventType};
-use isolation::Rejection;
+use tenant_isolation::Rejection;
 
 /// Events expire after an hour by default.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30 * 60);

@@ -202,8 +202,8 @@ impl ServiceRuleSyncer {
         rejections.report(
             &rules.rejected,
             &self.caches.services,
-            services::REJECTION_EFFECT,
-            services::COUNTED_PARTS,
+            service_limits::REJECTION_EFFECT,
+            service_limits::COUNTED_PARTS,
         );
         withheld.report_with(&rules.withheld, &self.caches.services, reserved_frontend_warning);
         let expected = conntrack::allowed_endpoints(&rules);

@@ -10,7 +10,7 @@ use client::{Binding, Cache, Client, EventRecorder, EventType};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use daemon::health::PlanLog;
-use isolation::KeyedSemaphore;
+use tenant_isolation::KeyedSemaphore;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use api::core::v1::Node;
 use api::{Object, ObjectKey};
-use isolation::contain_panic;
+use tenant_isolation::contain_panic;
 
 use crate::counts::{Id, PodQueries, TopologyCounts};
 use crate::devices::DeviceCache;

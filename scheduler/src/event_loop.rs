@@ -8,7 +8,7 @@ use client::{Client, EventRecorder};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use daemon::health::PlanLog;
-use isolation::KeyedSemaphore;
+use tenant_isolation::KeyedSemaphore;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

@@ -10,7 +10,7 @@ use api::ObjectKey;
 ///
 /// The message for the pod's condition, if `work` panics.
 pub(crate) fn isolate<T>(pod: &ObjectKey, work: impl FnOnce() -> T) -> Result<T, String> {
-    isolation::contain_panic(work).map_err(|_| {
+    tenant_isolation::contain_panic(work).map_err(|_| {
         tracing::error!(%pod, "the scheduler panicked on this pod and continues with the others; report this as a bug");
         "the scheduler had an internal error with this pod; see the log of kube-scheduler".to_owned()
     })

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use api::core::v1::Pod;
 use client::{Client, DeleteParams, EventRecorder, EventType, Patch};
 use daemon::failure_log::FailureLog;
-use isolation::KeyedSemaphore;
 use serde_json::json;
+use tenant_isolation::KeyedSemaphore;
 use tokio::sync::mpsc;
 
 use crate::pending_status;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use api::ObjectKey;
 use daemon::backoff::BackoffSchedule;
-use isolation::FairQueue;
+use tenant_isolation::FairQueue;
 use tokio::time::Instant;
 
 use crate::hints::{QueueingHint, RejectingPlugins};

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use daemon::Shutdown;
-use isolation::FairQueue;
+use tenant_isolation::FairQueue;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

@@ -219,7 +219,7 @@ fn request_error(text: &str) -> Option<String> {
     let Ok((_, request)) = X509CertificationRequest::from_der(&block.contents) else {
         return Some("asn1: structure error: malformed certificate request".to_owned());
     };
-    csr::verify(&request)
+    csr_signature::verify(&request)
         .err()
         .map(|_| "x509: signature verification failed".to_owned())
 }

@@ -4,7 +4,7 @@ use api::At;
 use api::enums::values;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
-use times::Schedule;
+use time_formats::Schedule;
 use types::field::{ErrorList, FieldCursor, default, default_zero, ensure, text};
 use types::rules::SimpleStrategy;
 use types::table::{self, TableColumn};

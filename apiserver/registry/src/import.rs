@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::{At, Error};
 use bytes::Bytes;
 use extensions::definition::CompiledCrd;
-use migration::{ApiResource, ImportProblem};
+use migration_protocol::{ApiResource, ImportProblem};
 use parking_lot::Mutex;
 use serde_json::Value;
 use store::{MAX_VALUE_BYTES, MemoryStore, StoreEntry};

@@ -13,7 +13,7 @@ use daemon::file_watch::FileStamps;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
 use serde_json::Value;
-use times::duration::parse;
+use time_formats::duration::parse;
 
 use super::KeyProvider;
 use super::kms::KmsProvider;

@@ -5,7 +5,7 @@ use std::io::Write;
 use anyhow::{Context, Result, anyhow};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use migration::{ApiResource, Collection, EtcdEntry};
+use migration_protocol::{ApiResource, Collection, EtcdEntry};
 use types::meta;
 
 use crate::config::ServerSettings;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
-use migration::{Collection, ImportIssue, ImportProblem};
+use migration_protocol::{Collection, ImportIssue, ImportProblem};
 use prost::Message;
 use registry::import::{ImportedObject, Importer};
 use registry::runtime_config::RuntimeConfig;

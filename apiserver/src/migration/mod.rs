@@ -6,7 +6,7 @@ mod import;
 use std::io::{BufReader, BufWriter, Write};
 
 use anyhow::{Context, Result};
-use migration::Collection;
+use migration_protocol::Collection;
 
 use crate::config::ServerSettings;
 

@@ -32,7 +32,7 @@ pub fn start(setup: &mut ControllerSetup) {
         .on_event(move |event| handler_queue.add(namespace_key(event)));
     let handler_queue = queue.clone();
     setup.informers.endpoint_slices.on_event(move |event| {
-        if !matches!(event, Event::Updated { old, new } if services::has_same_cost(old, new)) {
+        if !matches!(event, Event::Updated { old, new } if service_limits::has_same_cost(old, new)) {
             handler_queue.add(namespace_key(event));
         }
     });
@@ -69,14 +69,14 @@ async fn reconcile(
     has_limits: bool,
 ) -> Result<Action, Error> {
     let services = services.by_index(NAMESPACE, &namespace);
-    let rejected = services::admit(&services, &slices.by_index(NAMESPACE, &namespace)).rejected;
+    let rejected = service_limits::admit(&services, &slices.by_index(NAMESPACE, &namespace)).rejected;
     let mut outcome = Ok(());
     for service in &services {
         let cause = rejected
             .get(&service.key())
             .filter(|_| has_limits)
-            .map(|rejection| rejection.describe(services::COUNTED_PARTS));
-        let message = cause.map(|cause| format!("{}: {cause}", services::REJECTION_EFFECT));
+            .map(|rejection| rejection.describe(service_limits::COUNTED_PARTS));
+        let message = cause.map(|cause| format!("{}: {cause}", service_limits::REJECTION_EFFECT));
         outcome = outcome.and(write_limit_condition(&client, service, CONDITION, message.as_deref()).await);
     }
     outcome.map(|()| Action::Done)

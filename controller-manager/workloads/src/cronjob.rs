@@ -14,7 +14,7 @@ use client::{Cache, Client, DeleteParams, EventRecorder, EventType, Propagation}
 use controller::{Action, Error, Expectations};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use times::Schedule;
+use time_formats::Schedule;
 
 use super::job::{has_condition, is_finished};
 use kube_controller_manager_shared::semantic;

@@ -142,7 +142,7 @@ fn cron_job_growth_is_bounded() {
             cron["spec"]["schedule"] = format!("{}0 * * * *", "1-59,".repeat(minutes)).into();
         })
         .check(|cron: &CronJob| {
-            let schedule = times::Schedule::parse(&cron.spec.schedule, jiff::tz::TimeZone::UTC).unwrap();
+            let schedule = time_formats::Schedule::parse(&cron.spec.schedule, jiff::tz::TimeZone::UTC).unwrap();
             cronjob::plan(cron, &[], Some(&schedule), "2026-01-01T00:00:30Z".parse().unwrap())
         });
 }

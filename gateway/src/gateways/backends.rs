@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use api::ObjectKey;
-use isolation::Budget;
 use rustls::sign::CertifiedKey;
+use tenant_isolation::Budget;
 
 use super::grants::{self, ReferenceSource, ReferenceTarget};
 use super::objects::BackendRef;

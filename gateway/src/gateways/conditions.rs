@@ -30,7 +30,7 @@ impl DesiredCondition {
     }
 
     /// `Accepted` for an object that is left out of the plan.
-    pub(crate) fn rejected(rejection: isolation::Rejection, counted: &str) -> Self {
+    pub(crate) fn rejected(rejection: tenant_isolation::Rejection, counted: &str) -> Self {
         Self::unsatisfied("Accepted", rejection.reason(), rejection.describe(counted))
     }
 

@@ -94,7 +94,7 @@ pub(crate) fn parse_http_route(
 
 /// The request and per-attempt timeouts. A route's values replace the gateway's own limit, and zero means no limit.
 fn parse_timeouts(timeouts: &Timeouts) -> (Option<Duration>, Option<Duration>) {
-    let time = |text: &Option<String>| text.as_deref().and_then(times::duration::parse);
+    let time = |text: &Option<String>| text.as_deref().and_then(time_formats::duration::parse);
     let all = time(&timeouts.request);
     let one = time(&timeouts.backend_request);
     let one = one
@@ -110,7 +110,7 @@ fn retry_policy(spec: &RetrySpec) -> RetryPolicy {
         pause: spec
             .backoff
             .as_deref()
-            .and_then(times::duration::parse)
+            .and_then(time_formats::duration::parse)
             .unwrap_or(DEFAULT_RETRY_BACKOFF),
     }
 }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use api::ObjectKey;
-use isolation::{Limits, NamespaceBudgets, Rejection};
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
+use tenant_isolation::{Limits, NamespaceBudgets, Rejection};
 
 use super::conditions::{DesiredCondition, DesiredListenerStatus, DesiredStatus, StatusReport};
 use super::exposure::{AccessPath, GatewayExposure, conflicting_listener};
@@ -187,7 +187,7 @@ impl ManagedGateway {
                 }
             }
         }
-        self.admitted = self.admitted.and(isolation::contain_panic(|| {
+        self.admitted = self.admitted.and(tenant_isolation::contain_panic(|| {
             self.resolve_client_certificate(objects, cluster_lookups, read)
         }));
     }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use http::HeaderName;
-use isolation::Budget;
 use nginx::pattern::Pattern;
+use tenant_isolation::Budget;
 
 use super::objects::{GrpcMatch, HttpMatch, NamedMatch};
 use crate::patterns::{Anchoring, PatternCache};

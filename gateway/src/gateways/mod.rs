@@ -24,7 +24,7 @@ use api::ObjectKey;
 use api::core::v1::{ConfigMap, Namespace, Secret, Service};
 use api::ingress::CONTROLLER;
 use client::CustomObject;
-use isolation::{Budget, NamespaceBudgets, Rejection};
+use tenant_isolation::{Budget, NamespaceBudgets, Rejection};
 
 use crate::certificates::CertificateCache;
 use crate::costs::{self, charged};

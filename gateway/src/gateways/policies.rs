@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use api::ObjectKey;
-use isolation::NamespaceBudgets;
+use tenant_isolation::NamespaceBudgets;
 
 use super::conditions::{DesiredCondition, DesiredStatus, StatusReport};
 use super::objects::{BackendTlsPolicySpec, BackendValidation};

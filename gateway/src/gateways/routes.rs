@@ -7,7 +7,7 @@ use std::sync::Arc;
 use api::ObjectKey;
 use api::meta::ObjectMeta;
 use hostnames::HostOwners;
-use isolation::{NamespaceBudgets, Rejection};
+use tenant_isolation::{NamespaceBudgets, Rejection};
 
 use super::backends::{BackendProtocol, BackendResolver, BackendTlsConfigs};
 use super::conditions::{DesiredCondition, DesiredStatus, StatusReport};
@@ -350,7 +350,7 @@ impl RouteAttacher<'_> {
         position: usize,
         parents: &[Parent<'_>],
         lookups: &ClusterLookups<'_>,
-        budget: &isolation::Budget,
+        budget: &tenant_isolation::Budget,
     ) -> Result<Vec<Vec<DesiredCondition>>, Rejection> {
         if route.decode_error().is_some() {
             return Err(Rejection::Undecodable);
@@ -414,7 +414,7 @@ impl RouteAttacher<'_> {
         parents: &[Parent<'_>],
         owners: &HostOwners,
     ) {
-        let Ok(blocked) = isolation::contain_panic(|| route.blocked(key, position)) else {
+        let Ok(blocked) = tenant_isolation::contain_panic(|| route.blocked(key, position)) else {
             return;
         };
         let hosts = route.hosts();

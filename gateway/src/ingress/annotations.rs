@@ -6,7 +6,6 @@ use std::sync::Arc;
 use api::ObjectKey;
 use api::core::v1::{ConfigMap, Secret, Service};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
-use isolation::{Budget, Rejection};
 use nginx::annotations::{
     BasicAuthSettings, CanarySettings, ClientCertificateSettings, ExternalAuthSettings, NginxAnnotations,
     NginxBackendProtocol,
@@ -15,6 +14,7 @@ use nginx::pattern::Pattern;
 use nginx::settings::ControllerSettings;
 use nginx::variables::Template;
 use parking_lot::Mutex;
+use tenant_isolation::{Budget, Rejection};
 
 use crate::access_control::{AccessControl, AuthBackend, BasicAuth, ClientRateLimiter, ExternalAuth};
 use crate::actions::{ActionExtras, CorsPolicy, HeaderEdits, RedirectFilter, RouteAction, WeightedBackend};

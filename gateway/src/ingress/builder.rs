@@ -7,7 +7,7 @@ use api::networking::v1::Ingress;
 use api::{Object as _, ObjectKey};
 use hostnames::RoutableHost;
 use http::StatusCode;
-use isolation::{Budget, NamespaceBudgets, Rejection};
+use tenant_isolation::{Budget, NamespaceBudgets, Rejection};
 
 use super::annotations::IngressBuildContext;
 use super::compile::{self, CompiledIngress, CompiledPath, IngressHost};
@@ -128,7 +128,7 @@ impl TableBuilder<'_> {
     }
 
     fn add(&mut self, compiled: &CompiledIngress<'_>, position: usize, budget: &Budget) {
-        let hosts = match isolation::contain_panic(|| self.build_hosts(compiled, position, budget)).flatten() {
+        let hosts = match tenant_isolation::contain_panic(|| self.build_hosts(compiled, position, budget)).flatten() {
             Ok(hosts) => hosts,
             Err(_) if compiled.is_rejected => return,
             Err(rejection) => {

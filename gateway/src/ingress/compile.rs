@@ -7,9 +7,9 @@ use std::sync::Arc;
 use api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressRule};
 use api::{Object as _, ObjectKey};
 use hostnames::{HostOwners, RoutableHost};
-use isolation::{Budget, Rejection, contain_panic};
 use nginx::annotations::NginxAnnotations;
 use nginx::pattern::Pattern;
+use tenant_isolation::{Budget, Rejection, contain_panic};
 
 use super::annotations::{self, IngressBuildContext};
 use super::{ClientAuthOutcome, IngressProblems};

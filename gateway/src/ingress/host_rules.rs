@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use hostnames::{RoutableHost, wildcard};
 use http::StatusCode;
-use isolation::{Budget, Rejection};
 use nginx::annotations::CanarySettings;
 use nginx::pattern::Pattern;
+use tenant_isolation::{Budget, Rejection};
 
 use super::ClientAuthOutcome;
 use super::annotations::{CanaryRoute, IngressBuildContext};

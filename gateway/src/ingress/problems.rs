@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use api::ObjectKey;
-use isolation::Rejection;
+use tenant_isolation::Rejection;
 
 use super::INVALID_SETTING;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use daemon::Shutdown;
 use daemon::metrics::RegistryExt;
-use isolation::{KeyedSemaphore, contain_panic};
 use prometheus::IntCounterVec;
+use tenant_isolation::{KeyedSemaphore, contain_panic};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, mpsc, watch};

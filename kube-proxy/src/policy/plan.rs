@@ -12,8 +12,8 @@ use api::labels::Selector;
 use api::meta::{IntOrString, LabelSelector};
 use api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use ipnet::IpNet;
-use isolation::{Budget, Limits, NamespaceBudgets, Rejection};
-use services::oldest_first;
+use service_limits::oldest_first;
+use tenant_isolation::{Budget, Limits, NamespaceBudgets, Rejection};
 
 use super::{AllowRule, PeerScope, PolicyDirection, PolicyPeers, PolicyPod, PolicyPorts, PolicySet, ranges};
 use crate::rules::PortProtocol;

@@ -325,7 +325,7 @@ fn namespace_limit_rejects_only_the_last_policies() {
     });
     let expected = (
         api::ObjectKey::new("default", "c"),
-        isolation::Rejection::NamespaceLimit,
+        tenant_isolation::Rejection::NamespaceLimit,
     );
     assert_eq!(planned(&policies).rejected, [expected].into());
 }
@@ -357,6 +357,6 @@ fn undecodable_policy_isolates_only_its_namespace() {
     assert!(set.chains.is_empty());
     assert_eq!(
         Vec::from_iter(set.rejected.into_values()),
-        [isolation::Rejection::Undecodable]
+        [tenant_isolation::Rejection::Undecodable]
     );
 }

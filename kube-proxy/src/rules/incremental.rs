@@ -85,7 +85,7 @@ impl IncrementalPlan {
         let (_, new_summary) = summaries.pop().ok_or(NeedsFullPlan)?;
         let cost = self.namespace_costs.entry(key.namespace.clone()).or_default();
         *cost = *cost - summary.cost + new_summary.cost;
-        if summary.has_conflict || *cost > services::LIMITS.namespace {
+        if summary.has_conflict || *cost > service_limits::LIMITS.namespace {
             return Err(NeedsFullPlan);
         }
         *summary = new_summary;

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use api::Object as _;
 use api::core::v1::{Service, ServicePort};
 use api::discovery::v1::EndpointSlice;
-use isolation::contain_panic;
-use services::ProxiedService;
+use service_limits::ProxiedService;
+use tenant_isolation::contain_panic;
 
 use super::endpoints::{EndpointSelection, SliceIndex, TrafficPolicies, port_number, select};
 use super::{
@@ -43,7 +43,7 @@ pub(super) fn plan_with_summaries<'a, S: AsRef<Service>, E: AsRef<EndpointSlice>
     slices: &'a [E],
     node: &'a LocalNodeInfo,
 ) -> (ServiceRuleSet, Vec<(&'a Service, ServiceSummary)>) {
-    let admission = services::admit(services, slices);
+    let admission = service_limits::admit(services, slices);
     let mut rules = ServiceRuleSet {
         pod_network: node.cluster_cidrs.iter().map(|c| (c.trunc(), ())).collect(),
         local_pods: node.pod_cidrs.iter().map(|c| (c.trunc(), ())).collect(),

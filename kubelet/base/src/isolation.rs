@@ -31,7 +31,7 @@ pub enum Unfinished {
 
 /// A semaphore for each key that is in use. With the default of one permit, it is a lock per key.
 #[derive(Debug)]
-pub struct KeyedSemaphore<K>(::isolation::KeyedSemaphore<K>);
+pub struct KeyedSemaphore<K>(::tenant_isolation::KeyedSemaphore<K>);
 
 impl<K: Eq + Hash> Default for KeyedSemaphore<K> {
     fn default() -> Self {
@@ -41,7 +41,7 @@ impl<K: Eq + Hash> Default for KeyedSemaphore<K> {
 
 impl<K: Eq + Hash> KeyedSemaphore<K> {
     pub fn new(permits: usize) -> Self {
-        Self(::isolation::KeyedSemaphore::new(permits))
+        Self(::tenant_isolation::KeyedSemaphore::new(permits))
     }
 
     pub async fn acquire(&self, key: K) -> OwnedSemaphorePermit {

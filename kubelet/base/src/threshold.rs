@@ -151,7 +151,7 @@ pub fn parse(texts: ThresholdSettings<'_>) -> Result<Vec<EvictionThreshold>, Str
         let Some(signal) = parse_signal("evictionSoftGracePeriod", name)? else {
             continue;
         };
-        let duration = times::duration::parse(text).ok_or_else(|| {
+        let duration = time_formats::duration::parse(text).ok_or_else(|| {
             format!("evictionSoftGracePeriod.{name}: expected a duration such as 1m30s, found {text:?}")
         })?;
         grace.insert(signal, duration);

@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Deserializer, Serializer};
 use std::time::Duration;
-use times::duration::parse;
+use time_formats::duration::parse;
 
 pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(deserializer)?;
-    parse(&text).ok_or_else(|| serde::de::Error::custom(times::duration::expected(&text)))
+    parse(&text).ok_or_else(|| serde::de::Error::custom(time_formats::duration::expected(&text)))
 }
 
 pub(super) fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
@@ -26,7 +26,7 @@ pub(super) mod signed {
         let duration = parse(size).and_then(|size| SignedDuration::try_from(size).ok());
         duration
             .map(|size| size * sign)
-            .ok_or_else(|| serde::de::Error::custom(times::duration::expected(&text)))
+            .ok_or_else(|| serde::de::Error::custom(time_formats::duration::expected(&text)))
     }
 
     pub(in crate::config) fn serialize<S: Serializer>(

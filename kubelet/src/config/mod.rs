@@ -156,7 +156,7 @@ fn parse_threshold(text: &str) -> Result<(String, String), String> {
 }
 
 fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
-    times::duration::parse(text).ok_or_else(|| "expected a duration such as 5m0s".to_owned())
+    time_formats::duration::parse(text).ok_or_else(|| "expected a duration such as 5m0s".to_owned())
 }
 
 fn parse_key_value(text: &str) -> Result<(String, String), String> {

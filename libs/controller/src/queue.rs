@@ -16,8 +16,8 @@ use std::time::Duration;
 use client::write_log::LoggedWrite;
 use client::{EventRecorder, EventType};
 use daemon::backoff::BackoffSchedule;
-use isolation::FairQueue;
 use parking_lot::Mutex;
+use tenant_isolation::FairQueue;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -124,8 +124,8 @@ pub fn remove_nulls(value: &mut Value) {
 ///
 /// One line that names the flag.
 pub fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, ConfigError> {
-    times::duration::parse(text)
-        .ok_or_else(|| ConfigError::Usage(format!("--{flag}: {}", times::duration::expected(text))))
+    time_formats::duration::parse(text)
+        .ok_or_else(|| ConfigError::Usage(format!("--{flag}: {}", time_formats::duration::expected(text))))
 }
 
 /// The maximum length of an error message, in characters.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use api::meta::ObjectMeta;
 use api::networking::v1::Ingress;
 use api::{Object as _, ObjectKey};
-use isolation::{Limits, NamespaceBudgets, Rejection, contain_panic};
 use jiff::Timestamp;
+use tenant_isolation::{Limits, NamespaceBudgets, Rejection, contain_panic};
 
 use crate::{SHARED_WITH_ANNOTATION, is_namespace, normalize, split_list};
 

@@ -22,7 +22,7 @@ pub struct ExtenderEntry {
     #[serde(rename = "enableHTTPS")]
     enable_https: bool,
     tls_config: Option<ExtenderTlsConfig>,
-    #[serde(deserialize_with = "times::duration::deserialize")]
+    #[serde(deserialize_with = "time_formats::duration::deserialize")]
     http_timeout: Duration,
     node_cache_capable: bool,
     managed_resources: Vec<ManagedResource>,

@@ -234,7 +234,7 @@ impl PluginArguments {
             }
             "DynamicResources" => {
                 let parse = |text: String| {
-                    let timeout = times::duration::parse(&text).filter(|it| it.as_secs() > 0);
+                    let timeout = time_formats::duration::parse(&text).filter(|it| it.as_secs() > 0);
                     timeout.ok_or_else(|| {
                         format!("args.bindingTimeout: expected a duration of at least 1s, found {text:?}")
                     })

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::ObjectKey;
 use client::Event;
-use isolation::contain_panic;
+use tenant_isolation::contain_panic;
 use tokio::time::Instant;
 
 use super::{Scheduler, SchedulerInput, SchedulingDecision};

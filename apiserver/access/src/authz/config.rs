@@ -11,7 +11,7 @@ use daemon::{Shutdown, file_watch};
 use egress::Egress;
 use egress::kubeconfig::KubeconfigClient;
 use serde::Deserialize;
-use times::duration::parse;
+use time_formats::duration::parse;
 
 use super::abac::AbacAuthorizer;
 use super::webhook::{AuthzWebhookConfig, WebhookAuthorizer};

@@ -41,7 +41,7 @@ fn requested_timeout(text: &str) -> Result<Duration, Error> {
     if text.is_empty() {
         return Ok(REQUEST_TIMEOUT);
     }
-    let nanos = times::duration::nanos(text)
+    let nanos = time_formats::duration::nanos(text)
         .map_err(|error| Error::bad_request(format!("invalid timeout specified in the request URL - {error}")))?;
     let requested = u64::try_from(nanos).map_or(Duration::ZERO, Duration::from_nanos);
     Ok(if requested.is_zero() {

@@ -136,7 +136,7 @@ fn validate_request(field: &FieldCursor<'_>, der: &[u8], errors: &mut ErrorList)
     match key_fault(&request.certification_request_info.subject_pki) {
         Some((Some(shown), detail)) => field.invalid_as(errors, shown, detail),
         Some((None, detail)) => field.invalid_without_value(errors, detail),
-        None if csr::verify(&request).is_err() => field.invalid_without_value(errors, "invalid signature"),
+        None if csr_signature::verify(&request).is_err() => field.invalid_without_value(errors, "invalid signature"),
         None => {}
     }
 }

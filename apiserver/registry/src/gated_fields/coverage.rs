@@ -34,7 +34,7 @@ const ACTING_CODE: &[&str] = &[
     "libs/api/src",
     "libs/client/src",
     "libs/predicates/src",
-    "libs/services/src",
+    "libs/service-limits/src",
     "scheduler/src",
 ];
 /// Files in those directories that only list fields.

@@ -10,7 +10,7 @@ use api::{Object, ObjectKey};
 use client::CustomObject;
 use client::events::reference;
 use hostnames::{CertifiableHost, HostOwners};
-use isolation::{Limits, NamespaceBudgets};
+use tenant_isolation::{Limits, NamespaceBudgets};
 
 use kube_controller_manager_shared::ingress_informers::{
     GROUP, GatewayClassSpec, GatewaySpec, IngressCaches, is_accepted, parent,

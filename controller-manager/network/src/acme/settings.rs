@@ -73,9 +73,8 @@ impl AcmeSettings {
         }
         let wait = match entries.remove("dns-wait") {
             None => DEFAULT_DNS_WAIT,
-            Some(text) => {
-                times::duration::parse(text).ok_or_else(|| format!("dns-wait: {}", times::duration::expected(text)))?
-            }
+            Some(text) => time_formats::duration::parse(text)
+                .ok_or_else(|| format!("dns-wait: {}", time_formats::duration::expected(text)))?,
         };
         let dns = match entries.remove("dns-url") {
             None => None,

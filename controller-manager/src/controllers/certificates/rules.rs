@@ -56,7 +56,7 @@ impl ParsedCsr {
     pub(crate) fn parse(text: &[u8]) -> Result<Self, Error> {
         let der = read_pem(text, "CERTIFICATE REQUEST")?;
         let (_, request) = X509CertificationRequest::from_der(&der).map_err(|error| Error::Der(error.to_string()))?;
-        csr::verify(&request).map_err(|error| Error::Der(error.to_string()))?;
+        csr_signature::verify(&request).map_err(|error| Error::Der(error.to_string()))?;
         let info = &request.certification_request_info;
         let unreadable = || Error::Der("a name in the subject cannot be read".into());
         let identity = CertificateIdentity::from_subject(&info.subject).ok_or_else(unreadable)?;

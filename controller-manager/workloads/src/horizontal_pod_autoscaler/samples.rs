@@ -40,7 +40,7 @@ struct PodMetrics {
     metadata: ObjectName,
     #[serde(deserialize_with = "time")]
     timestamp: Timestamp,
-    #[serde(deserialize_with = "times::duration::deserialize")]
+    #[serde(deserialize_with = "time_formats::duration::deserialize")]
     window: Duration,
     #[serde(default)]
     containers: Vec<ContainerMetrics>,

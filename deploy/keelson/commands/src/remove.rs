@@ -39,7 +39,7 @@ pub struct RemoveArguments {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    times::duration::parse(text).ok_or_else(|| times::duration::expected(text))
+    time_formats::duration::parse(text).ok_or_else(|| time_formats::duration::expected(text))
 }
 
 pub fn run(arguments: &RemoveArguments) -> Result<()> {

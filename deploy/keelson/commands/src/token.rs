@@ -58,7 +58,7 @@ pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let days = text.strip_suffix('d').and_then(|days| days.parse::<u16>().ok());
     match days
         .map(|days| Duration::from_secs(u64::from(days) * 24 * 3600))
-        .or_else(|| times::duration::parse(text))
+        .or_else(|| time_formats::duration::parse(text))
     {
         Some(ttl) if !ttl.is_zero() => Ok(ttl),
         _ => Err("expected a duration such as 30m or 24h".to_owned()),

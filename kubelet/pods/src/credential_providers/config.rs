@@ -108,7 +108,7 @@ fn validate(provider: &ProviderConfig, earlier: &[ProviderConfig]) -> Result<(),
             "apiVersion: expected credentialprovider.kubelet.k8s.io/v1".into()
         }
         () if provider.match_images.is_empty() => "matchImages: expected at least one".into(),
-        () if times::duration::parse(&provider.default_cache_duration).is_none() => {
+        () if time_formats::duration::parse(&provider.default_cache_duration).is_none() => {
             "defaultCacheDuration: expected a duration such as 12h".into()
         }
         () if token.is_some()

@@ -161,7 +161,7 @@ impl CredentialProviders {
                     .cache_duration
                     .as_ref()
                     .unwrap_or(&provider.default_cache_duration);
-                let expiry = Instant::now() + times::duration::parse(duration).unwrap_or_default();
+                let expiry = Instant::now() + time_formats::duration::parse(duration).unwrap_or_default();
                 self.cache
                     .lock()
                     .insert(key(response.cache_key_type), (response.clone(), expiry));

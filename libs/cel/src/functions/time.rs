@@ -112,7 +112,7 @@ fn to_duration<'a>(args: &[Value<'a>], fuel: &mut Fuel<'_>) -> Result<'a> {
 
 /// Parses Go's duration syntax (`1h2m3.5s`) into nanoseconds.
 pub(crate) fn parse_duration(text: &str) -> std::result::Result<i64, Error> {
-    times::duration::nanos(text).map_err(|error| Error::value(error.to_string()))
+    time_formats::duration::nanos(text).map_err(|error| Error::value(error.to_string()))
 }
 
 /// RFC 3339 with as many digits as needed.

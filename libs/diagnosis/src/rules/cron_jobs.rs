@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::Value;
-use times::Schedule;
+use time_formats::Schedule;
 
 use super::PROGRESS_SECONDS;
 use crate::findings::Findings;

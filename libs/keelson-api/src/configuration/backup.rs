@@ -132,7 +132,7 @@ pub struct Retention {
 
 /// The schema has checked the format. If it has not, the longest duration deletes nothing.
 fn duration(text: &str) -> Duration {
-    times::duration::parse(text).unwrap_or(Duration::MAX)
+    time_formats::duration::parse(text).unwrap_or(Duration::MAX)
 }
 
 impl VolumeBackupSettings {

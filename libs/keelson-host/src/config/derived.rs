@@ -44,6 +44,11 @@ impl ApiNames {
 
 impl Lifetime {
     pub(crate) fn configured(config: &ClusterConfig) -> Self {
-        Self::new(config.certificate_lifetime.as_deref().and_then(times::duration::parse))
+        Self::new(
+            config
+                .certificate_lifetime
+                .as_deref()
+                .and_then(time_formats::duration::parse),
+        )
     }
 }

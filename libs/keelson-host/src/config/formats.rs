@@ -44,7 +44,7 @@ pub fn check(format: &str, text: &str) -> Result<(), String> {
         "dns-pattern" => (is_record_name(bare), "a DNS name, or a wildcard such as *.apps.example"),
         "dns-server" => (server_address(text).is_some(), "an IP address with an optional port"),
         "go-duration" => (
-            times::duration::parse(text).is_some(),
+            time_formats::duration::parse(text).is_some(),
             "a duration, such as 90s or 24h; 30 days are 720h",
         ),
         "label-key" => (

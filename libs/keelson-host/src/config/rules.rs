@@ -96,7 +96,7 @@ fn networks(config: &ClusterConfig, problems: &mut Problems) {
         .wireguard
         .key_rotation_period
         .as_deref()
-        .and_then(times::duration::parse);
+        .and_then(time_formats::duration::parse);
     problems.require(
         period.is_none_or(|period| period.is_zero() || period >= Duration::from_secs(10)),
         "network.wireguard.keyRotationPeriod",

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use keelson_host::config::ClusterConfig;
 use keelson_host::config::daemons::API_SERVER;
 use keelson_host::system::host;
-use migration::{EtcdEntry, ImportIssue};
+use migration_protocol::{EtcdEntry, ImportIssue};
 use serde::de::DeserializeOwned;
 
 use super::objects::Snapshot;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use daemon::http_client::ResponseLimits;
 use diagnosis::Json;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
-use migration::{ApiResource, Collection};
+use migration_protocol::{ApiResource, Collection};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;

@@ -16,7 +16,7 @@ use keelson_host::config::file::{self, ConfigFile};
 use keelson_host::config::{ClusterConfig, Host};
 use keelson_host::system::block_on;
 use keelson_host::system::output::{self, Progress};
-use migration::ApiResource;
+use migration_protocol::ApiResource;
 
 use super::host::{ControlPlaneState, KubeletState, MigrationState};
 use super::kubeadm::facts::KubeadmFacts;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use diagnosis::Json;
 use keelson_host::config::ClusterConfig;
-use migration::{ImportIssue, ImportProblem};
+use migration_protocol::{ImportIssue, ImportProblem};
 use serde_json::Value;
 
 use super::super::kubeadm::static_pod::{CONTROL_PLANE_PODS, parse_flags};

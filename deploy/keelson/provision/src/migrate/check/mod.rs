@@ -15,7 +15,7 @@ use keelson_host::config::file;
 use keelson_host::config::{ClusterConfig, SshSettings, rules};
 use keelson_host::pki;
 use keelson_host::system::{block_on, output};
-use migration::ApiResource;
+use migration_protocol::ApiResource;
 use serde_json::Value;
 
 use super::host::ControlPlaneState;

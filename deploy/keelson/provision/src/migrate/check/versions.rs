@@ -6,7 +6,7 @@
 use anyhow::Result;
 use diagnosis::Json;
 use keelson_host::cluster::api::ApiClient;
-use migration::ApiResource;
+use migration_protocol::ApiResource;
 use serde_json::Value;
 
 use super::super::compare::{self, CopyTarget};

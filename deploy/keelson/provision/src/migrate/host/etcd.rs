@@ -13,7 +13,7 @@ use keelson_host::node::containerd::SOCKET;
 use keelson_host::node::files;
 use keelson_host::node::host_state::MIGRATION_DIR;
 use keelson_host::system::{block_on, host, output, runtime};
-use migration::EtcdEntry;
+use migration_protocol::EtcdEntry;
 use serde_json::{Value, json};
 
 use super::super::kubeadm::static_pod::{self, ETCD, StaticPod};

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use keelson_host::node::files;
 use keelson_host::node::host_state::MIGRATION_DIR;
 use keelson_host::system::host;
-use migration::ApiResource;
+use migration_protocol::ApiResource;
 use serde::{Deserialize, Serialize};
 
 const STATE_FILE: &str = "/var/lib/keelson/migration/state.json";

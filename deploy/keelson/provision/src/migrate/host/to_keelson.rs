@@ -22,7 +22,7 @@ use keelson_host::node::host_state::{self, MIGRATION_DROP_IN, RESTORE_FILE, STOR
 use keelson_host::node::install::{self, INSTALL_DIR};
 use keelson_host::node::{self, CLUSTER_DIR, NodeList, files, renewal, units};
 use keelson_host::system::{block_on, output};
-use migration::{ApiResource, ImportProblem};
+use migration_protocol::{ApiResource, ImportProblem};
 use time::OffsetDateTime;
 
 use super::super::compare::{self, CopyTarget};

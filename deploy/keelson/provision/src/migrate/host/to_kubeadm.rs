@@ -17,7 +17,7 @@ use keelson_host::node::host_state::HostState;
 use keelson_host::node::{files, services, units};
 use keelson_host::pki::CertificateInfo;
 use keelson_host::system::{block_on, output};
-use migration::ApiResource;
+use migration_protocol::ApiResource;
 use serde_json::Value;
 use time::OffsetDateTime;
 

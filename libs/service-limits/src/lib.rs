@@ -10,7 +10,7 @@ use api::core::v1::{Service, ServiceSpec};
 use api::discovery::v1::EndpointSlice;
 use api::{Object, ObjectKey};
 use ipnet::IpNet;
-use isolation::{Limits, NamespaceBudgets, Rejection};
+use tenant_isolation::{Limits, NamespaceBudgets, Rejection};
 
 /// The start of the message for a rejected Service.
 pub const REJECTION_EFFECT: &str = "the Service gets no traffic";
