@@ -246,7 +246,14 @@ FULL: dict[str, Part] = {
             "docs/install/migrate-from-kubeadm.md",
             "docs/install/switch-components.md",
         ),
-        covers=(*HOST_CRATES, "apiserver/src", "controller-manager", "deploy/keelson", "kubelet", "libs/migration-protocol"),
+        covers=(
+            *HOST_CRATES,
+            "apiserver/src",
+            "controller-manager",
+            "deploy/keelson",
+            "kubelet",
+            "libs/migration-protocol",
+        ),
     ),
     "lifecycle": Part(
         LIFECYCLE,
