@@ -4,6 +4,8 @@
 //! A released field keeps its name and meaning. New fields are optional, because older daemons read the same objects. A
 //! request with a field that a daemon does not know is left to a newer one, so the specs of requests deny unknown fields.
 
+pub mod backup_import;
+pub mod backup_schedule;
 pub mod cluster_configuration;
 pub mod component;
 mod conditions;
@@ -28,6 +30,8 @@ pub const VERSION: &str = "v1";
 /// The CustomResourceDefinitions of the group.
 pub fn definitions() -> Vec<Value> {
     vec![
+        backup_import::definition(),
+        backup_schedule::definition(),
         cluster_configuration::definition(),
         node_agent::definition(),
         node_operation::definition(),

@@ -55,16 +55,26 @@ impl VolumeOperation for VolumeBackupSpec {
     }
 }
 
-/// What to back up. Only `ttlSecondsAfterFinished` can be changed.
+/// What to back up. Only `keep` and `ttlSecondsAfterFinished` can be changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "self.claimName == oldSelf.claimName", "message": "claimName is immutable"},
+    {"rule": "self.?existingID == oldSelf.?existingID", "message": "existingID is immutable"},
 ]))]
 pub struct VolumeBackupSpec {
     /// The PersistentVolumeClaim, in the same namespace.
     #[schemars(length(min = 1, max = 253))]
     pub claim_name: String,
+    /// Set by keelson-agent: the object stands for this restic snapshot, which the backup location already has, and
+    /// starts no backup.
+    #[serde(rename = "existingID", default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 64), regex(pattern = "^[0-9a-f]{8,}$"))]
+    pub existing_id: Option<String>,
+    /// The backup does not expire until you set this to false, even if the object, the claim or the namespace is
+    /// deleted. The condition `Kept` confirms it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep: Option<bool>,
     /// Deletes the object, but not the backup, this long after it has ended. Leave it unset for an object that is
     /// applied from Git, which would be created and carried out again.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -111,6 +121,27 @@ pub struct StoredBackup {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-kubernetes-list-type" = "atomic"))]
     pub access_modes: Vec<String>,
+    /// The BackupLocation, unless the backup is in the cluster's own location.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub location_name: Option<String>,
+    /// The node that had the volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub node_name: Option<String>,
+    /// Set if other claims of the same pod were copied at the same instant.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub group: Option<BackupGroup>,
+    /// The files were copied while they changed, so they are not of one instant.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub inconsistent: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupGroup {
+    /// The same for all backups of the instant: 16 hexadecimal digits.
+    pub id: String,
+    /// The number of claims that were copied. The upload of some may have failed.
+    pub size: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

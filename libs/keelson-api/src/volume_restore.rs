@@ -138,6 +138,10 @@ pub struct BackupSource {
     /// The access modes of a new claim.
     #[schemars(length(min = 1, max = 4), inner(length(max = 63)), extend("x-kubernetes-list-type" = "atomic"))]
     pub access_modes: Vec<String>,
+    /// The BackupLocation, unless the backup is in the cluster's own location.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(min = 1, max = 63))]
+    pub location_name: Option<String>,
 }
 
 impl From<StoredBackup> for BackupSource {
@@ -151,6 +155,7 @@ impl From<StoredBackup> for BackupSource {
             volume_mode: backup.volume_mode,
             storage_class_name: backup.storage_class_name,
             access_modes: backup.access_modes,
+            location_name: backup.location_name,
         }
     }
 }
@@ -166,6 +171,8 @@ impl From<BackupSource> for StoredBackup {
             volume_mode: source.volume_mode,
             storage_class_name: source.storage_class_name,
             access_modes: source.access_modes,
+            location_name: source.location_name,
+            ..Self::default()
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use keelson_api::names::{BACKUP_POLICY_ANNOTATION, BACKUP_STATUS_ANNOTATION, BACKUP_VERIFICATION_ANNOTATION};
+use keelson_api::volume_backup::BackupGroup;
 use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
@@ -10,9 +11,25 @@ use crate::{JsonAnnotation, Progress};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupPolicy {
+    /// With `cron`, the longest time between two backups, which an older kubelet uses instead.
     pub interval_seconds: u64,
     /// When backups were enabled for this volume.
     pub since: Timestamp,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cron: Option<CronPolicy>,
+    /// Recorded in each backup, so that a later namespace with the same name does not own it.
+    #[serde(rename = "namespaceUID", default, skip_serializing_if = "Option::is_none")]
+    pub namespace_uid: Option<String>,
+}
+
+/// A backup is due at each of these times.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CronPolicy {
+    /// As in a CronJob.
+    pub schedule: String,
+    /// An IANA name.
+    pub time_zone: String,
 }
 
 impl JsonAnnotation for BackupPolicy {
@@ -56,6 +73,12 @@ pub struct CompletedBackup {
     pub repository: String,
     /// The last backup that read every file, whatever its size and modification time.
     pub last_full_read: Timestamp,
+    /// Set if other volumes were copied at the same instant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<BackupGroup>,
+    /// The files were copied while they changed, so they are not of one instant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_inconsistent: bool,
 }
 
 /// Written by `keelson volume verify`, which the daily backup runs.

@@ -17,6 +17,9 @@ pub struct RestoreRequest {
     pub id: String,
     /// The repository's path below the backup location.
     pub repository: String,
+    /// The BackupLocation, unless the backup is in the cluster's own location.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub location: Option<String>,
     /// The ID of the restic snapshot.
     pub snapshot: String,
     pub taken_at: Timestamp,

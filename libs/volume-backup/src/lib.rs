@@ -17,4 +17,4 @@ mod snapshot;
 pub use error::ResticError;
 pub use repository::{Destination, RepositoryPath, S3Destination};
 pub use restic::{PROBE_STALL_LIMIT, Restic, TRANSFER_STALL_LIMIT};
-pub use snapshot::{DATA_NAME, Snapshot, VolumeDescription};
+pub use snapshot::{DATA_NAME, Origin, Snapshot, VolumeDescription};

@@ -16,6 +16,12 @@ pub const MASTER_KEY: &str = "key";
 /// In the cluster's Secret: [`Settings`] as JSON, while volume backups are enabled.
 pub const SETTINGS_KEY: &str = "settings";
 
+/// keelson-agent writes a Secret with this prefix and the name of each usable BackupLocation. It has [`MASTER_KEY`] and
+/// [`DESTINATION_KEY`].
+pub const LOCATION_SECRET_PREFIX: &str = "keelson-backup-location-";
+/// In a location's Secret: [`Destination`] as JSON.
+pub const DESTINATION_KEY: &str = "destination";
+
 /// The Node authorizer lets each node get the Secret with this prefix and its name.
 pub const NODE_SECRET_PREFIX: &str = "keelson-volume-backup-";
 /// In a node's Secret: [`NodeCredentials`] as JSON.
@@ -26,11 +32,28 @@ pub const CREDENTIALS_KEY: &str = "credentials";
 pub struct Settings {
     pub destination: Destination,
     pub interval_seconds: u64,
+    /// Of all uploads of one node together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_bytes_per_second: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeCredentials {
+    pub destination: Destination,
+    /// By the UID of the repository's claim.
+    pub passwords: BTreeMap<String, String>,
+    /// Of all uploads of the node together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_bytes_per_second: Option<u64>,
+    /// By name, the BackupLocations that the node's unfinished restores read.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub locations: BTreeMap<String, LocationCredentials>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LocationCredentials {
     pub destination: Destination,
     /// By the UID of the repository's claim.
     pub passwords: BTreeMap<String, String>,

@@ -23,12 +23,25 @@ impl Snapshot {
         self.id.get(..8).unwrap_or(&self.id)
     }
 
+    fn tag(&self, name: &str) -> Option<&str> {
+        let mut tags = self.tags.iter().flatten();
+        tags.find_map(|tag| tag.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    /// A node wrote it, so it can be any text.
+    pub fn origin(&self) -> Origin {
+        let group = || Some((self.tag("group")?.to_owned(), self.tag("members")?.parse().ok()?));
+        Origin {
+            namespace_uid: self.tag("namespace").map(str::to_owned),
+            node: self.tag("node").map(str::to_owned),
+            group: group(),
+            is_inconsistent: self.tag("consistent") == Some("false"),
+        }
+    }
+
     /// `None` for a snapshot that Keelson did not take.
     pub fn volume(&self) -> Option<VolumeDescription> {
-        let tag = |name: &str| {
-            let mut tags = self.tags.iter().flatten();
-            tags.find_map(|tag| tag.strip_prefix(name)?.strip_prefix('='))
-        };
+        let tag = |name: &str| self.tag(name);
         Some(VolumeDescription {
             capacity_bytes: tag("capacity")?.parse().ok()?,
             used_bytes: tag("used")?.parse().ok()?,
@@ -63,5 +76,28 @@ impl VolumeDescription {
             format!("class={}", self.class),
             format!("access={}", self.access_mode),
         ]
+    }
+}
+
+/// Where and how a snapshot was taken. It is kept in the tags, and is empty for a snapshot of release 0.3.0.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    pub namespace_uid: Option<String>,
+    pub node: Option<String>,
+    /// The ID and the number of the volumes that were copied at the same instant.
+    pub group: Option<(String, u32)>,
+    pub is_inconsistent: bool,
+}
+
+impl Origin {
+    pub fn tags(&self) -> Vec<String> {
+        let mut tags = Vec::new();
+        tags.extend(self.namespace_uid.as_ref().map(|uid| format!("namespace={uid}")));
+        tags.extend(self.node.as_ref().map(|node| format!("node={node}")));
+        if let Some((id, members)) = &self.group {
+            tags.extend([format!("group={id}"), format!("members={members}")]);
+        }
+        tags.extend(self.is_inconsistent.then(|| "consistent=false".to_owned()));
+        tags
     }
 }
