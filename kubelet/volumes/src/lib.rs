@@ -30,6 +30,7 @@ mod path_checkpoint;
 mod payload;
 mod payload_budget;
 mod pod_certificates;
+mod processes;
 pub mod provisioned;
 mod quota;
 pub mod reconciler;

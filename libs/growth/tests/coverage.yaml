@@ -94,8 +94,10 @@ fields:
 annotations:
   Grown by the gateway's test ingress_spec: [gateway.keelson.dev/shared-with]
   Limited to 16 KiB before it is parsed: [backup.keelson.dev/after, backup.keelson.dev/before]
+  Limited to 32 bytes before it is parsed: [backup.keelson.dev/timeout]
   Only compared as a whole:
   - backup.keelson.dev/container
+  - backup.keelson.dev/on-error
   - gateway.keelson.dev/acme
   - gateway.keelson.dev/acme-server
   - gateway.keelson.dev/gateway

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use api::Object as _;
 use api::core::v1::Pod;
 use futures_util::future::join_all;
 use proto::cri;
 
-use super::task::Job;
+use super::BackupContext;
+use super::hook_session::HookSession;
 use kubelet_base::cluster::EventKind;
+use kubelet_base::isolation::on_own_thread;
 use kubelet_base::runtime::labels;
 
 /// Annotation that you set on a pod: the command that runs before its volume is copied for a backup.
@@ -20,7 +22,16 @@ const BEFORE_ANNOTATION: &str = "backup.keelson.dev/before";
 const AFTER_ANNOTATION: &str = "backup.keelson.dev/after";
 /// Annotation that you set on a pod: the container that runs both commands. The default is the first.
 const CONTAINER_ANNOTATION: &str = "backup.keelson.dev/container";
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// Annotation that you set on a pod: how long each backup command may run, from `1s` to `30m`. The default is `2m`.
+const TIMEOUT_ANNOTATION: &str = "backup.keelson.dev/timeout";
+/// Annotation that you set on a pod: `Continue` ignores the failure of a backup command. The default is `Fail`.
+const ON_ERROR_ANNOTATION: &str = "backup.keelson.dev/on-error";
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(2);
+/// A hook holds one of the node's slots.
+const MAX_TIMEOUT: Duration = Duration::from_mins(30);
+/// The runtime's timeout is this much longer, so that the kubelet still finds the hook's first process.
+const KILL_TIME: Duration = Duration::from_secs(10);
+const MAX_TIMEOUT_BYTES: usize = 32;
 const MAX_COMMAND_BYTES: usize = 16 << 10;
 const MAX_OUTPUT_CHARS: usize = 200;
 
@@ -63,6 +74,53 @@ fn command(annotations: &BTreeMap<String, String>, phase: Phase) -> anyhow::Resu
     Ok(Some(command).filter(|command| !command.is_empty()))
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct HookSettings {
+    timeout: Duration,
+    ignores_failure: bool,
+}
+
+impl HookSettings {
+    const DEFAULT: Self = Self {
+        timeout: DEFAULT_TIMEOUT,
+        ignores_failure: false,
+    };
+
+    fn parse(annotations: &BTreeMap<String, String>) -> anyhow::Result<Self> {
+        let timeout = match annotations.get(TIMEOUT_ANNOTATION) {
+            None => Some(DEFAULT_TIMEOUT),
+            Some(text) if text.len() > MAX_TIMEOUT_BYTES => None,
+            Some(text) => time_formats::duration::parse(text),
+        };
+        let timeout = timeout.filter(|timeout| (Duration::from_secs(1)..=MAX_TIMEOUT).contains(timeout));
+        let timeout = timeout.with_context(|| format!("{TIMEOUT_ANNOTATION} must be a duration from 1s to 30m"))?;
+        let ignores_failure = match annotations.get(ON_ERROR_ANNOTATION).map(String::as_str) {
+            None | Some("Fail") => false,
+            Some("Continue") => true,
+            Some(_) => bail!("{ON_ERROR_ANNOTATION} must be Fail or Continue"),
+        };
+        Ok(Self {
+            timeout,
+            ignores_failure,
+        })
+    }
+}
+
+/// The end of each stream, where a command says why it failed.
+fn describe_output(result: &cri::ExecSyncResponse) -> String {
+    let end = |output: &[u8]| {
+        let text = String::from_utf8_lossy(output);
+        let text = text.trim();
+        let skipped = text.chars().count().saturating_sub(MAX_OUTPUT_CHARS);
+        text.chars().skip(skipped).collect::<String>()
+    };
+    format!(
+        "standard error {:?}, standard output {:?}",
+        end(&result.stderr),
+        end(&result.stdout)
+    )
+}
+
 /// [`super::thaw`] ends a freeze that this does not find, such as one in a script.
 fn freezes_file_system(command: &[String]) -> bool {
     let is_separator = |character: char| !(character.is_ascii_alphanumeric() || "_-.".contains(character));
@@ -70,13 +128,25 @@ fn freezes_file_system(command: &[String]) -> bool {
     words.any(|word| matches!(word, "fsfreeze" | "xfs_freeze"))
 }
 
-/// Runs the hooks of all pods at once, and returns the first failure. Each failure is also an event of its pod.
-pub(super) async fn run(job: &Job, pods: &[Arc<Pod>], phase: Phase) -> anyhow::Result<()> {
-    let volumes = &job.context.volumes;
+/// Runs the hooks of all pods at once, and returns the first failure that its pod does not ignore. Each failure is also an
+/// event of its pod. `may_freeze` is true if all volumes are block volumes, whose file systems are the pod's own.
+pub(super) async fn run(
+    context: &BackupContext,
+    pods: &[Arc<Pod>],
+    phase: Phase,
+    may_freeze: bool,
+) -> anyhow::Result<()> {
+    let volumes = &context.volumes;
     let run_and_report = |pod: &Arc<Pod>| {
         let pod = pod.clone();
         async move {
-            let outcome = run_in_pod(job, &pod, phase).await;
+            let parsed = HookSettings::parse(pod.annotations());
+            let settings = parsed.as_ref().copied().unwrap_or(HookSettings::DEFAULT);
+            // A mistake in the settings must not keep `after` from releasing a lock.
+            let outcome = match parsed {
+                Err(error) if phase == Phase::Before => Err(error),
+                _ => run_in_pod(context, &pod, phase, settings.timeout, may_freeze).await,
+            };
             let outcome = outcome.with_context(|| format!("the command in the annotation {}", phase.annotation()));
             if let Err(error) = &outcome {
                 let message = format!("{error:#}");
@@ -84,20 +154,28 @@ pub(super) async fn run(job: &Job, pods: &[Arc<Pod>], phase: Phase) -> anyhow::R
                     .cluster
                     .event(&pod, EventKind::Warning, "FailedBackupHook", &message);
             }
+            if settings.ignores_failure {
+                return Ok(());
+            }
             outcome.with_context(|| format!("pod {}", pod.key()))
         }
     };
     join_all(pods.iter().map(run_and_report)).await.into_iter().collect()
 }
 
-async fn run_in_pod(job: &Job, pod: &Pod, phase: Phase) -> anyhow::Result<()> {
-    let volumes = &job.context.volumes;
+async fn run_in_pod(
+    context: &BackupContext,
+    pod: &Pod,
+    phase: Phase,
+    timeout: Duration,
+    may_freeze: bool,
+) -> anyhow::Result<()> {
+    let volumes = &context.volumes;
     let Some(command) = command(pod.annotations(), phase)? else {
         return Ok(());
     };
-    // The file system on a block volume is the pod's own.
     ensure!(
-        phase == Phase::After || job.volume.is_device || !freezes_file_system(&command),
+        phase == Phase::After || may_freeze || !freezes_file_system(&command),
         "freezing this volume would stop every volume of the node; remove fsfreeze or xfs_freeze, because the backup is of one instant without it"
     );
     let mut names = kubelet_base::runtime::resources::all_containers(pod).map(|container| &container.name);
@@ -115,13 +193,28 @@ async fn run_in_pod(job: &Job, pod: &Pod, phase: Phase) -> anyhow::Result<()> {
     });
     // A container that is not running has nothing to flush.
     let Some(container) = running else { return Ok(()) };
-    let result = volumes.runtime.exec(&container.id, &command, TIMEOUT).await?;
-    let stderr = String::from_utf8_lossy(&result.stderr);
-    let stderr: String = stderr.trim().chars().take(MAX_OUTPUT_CHARS).collect();
+    let cgroups = context.copier.cgroups();
+    let cgroup = cgroups.directory("pids", &cgroups.container_path(&cgroups.pod_path(pod), &container.id));
+    let session = on_own_thread(move || cgroup.map(HookSession::expect)).await?;
+    let mut exec = std::pin::pin!(volumes.runtime.exec(&container.id, &command, timeout + KILL_TIME));
+    let finished = tokio::time::timeout(timeout, &mut exec).await;
+    let Ok(result) = finished else {
+        if let Some(session) = session {
+            on_own_thread(move || session.kill()).await?;
+        }
+        let output = exec.await.map(|result| format!(", {}", describe_output(&result)));
+        bail!(
+            "timed out after {} seconds{}; raise {TIMEOUT_ANNOTATION}, or redirect the output of a background process",
+            timeout.as_secs(),
+            output.unwrap_or_default()
+        );
+    };
+    let result = result?;
     ensure!(
         result.exit_code == 0,
-        "exit code {}, standard error {stderr:?}",
-        result.exit_code
+        "exit code {}, {}",
+        result.exit_code,
+        describe_output(&result)
     );
     Ok(())
 }
@@ -143,6 +236,38 @@ mod tests {
             assert_eq!(parse(text).unwrap().unwrap_or_default(), expected, "{text}");
         }
         assert!(parse(&"x".repeat(MAX_COMMAND_BYTES + 1)).is_err());
+    }
+
+    #[test]
+    fn settings_are_validated() {
+        for (key, value, expected) in [
+            ("other", "", Some((120, false))),
+            (TIMEOUT_ANNOTATION, "10m", Some((600, false))),
+            (TIMEOUT_ANNOTATION, "0s", None),
+            (TIMEOUT_ANNOTATION, "31m", None),
+            (TIMEOUT_ANNOTATION, "soon", None),
+            (ON_ERROR_ANNOTATION, "Continue", Some((120, true))),
+            (ON_ERROR_ANNOTATION, "Fail", Some((120, false))),
+            (ON_ERROR_ANNOTATION, "ignore", None),
+        ] {
+            let settings = HookSettings::parse(&[(key.into(), value.into())].into()).ok();
+            let found = settings.map(|settings| (settings.timeout.as_secs(), settings.ignores_failure));
+            assert_eq!(found, expected, "{key}={value}");
+        }
+    }
+
+    #[test]
+    fn failure_has_the_end_of_both_streams() {
+        let result = cri::ExecSyncResponse {
+            stdout: format!("{}disk full\n", "x".repeat(1000)).into_bytes(),
+            stderr: b"denied".to_vec(),
+            exit_code: 1,
+        };
+        let text = describe_output(&result);
+        assert!(
+            text.contains("\"denied\"") && text.ends_with("disk full\"") && text.len() < 300,
+            "{text}"
+        );
     }
 
     #[test]

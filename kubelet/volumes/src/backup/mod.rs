@@ -1,12 +1,16 @@
 //! Backups and restores of the built-in provisioner's volumes, with restic.
 //!
 //! Each volume has a task ([`task`]) that does one thing at a time, so a backup never reads a volume that is being
-//! restored, and a hung file system holds up only the volumes on it.
+//! restored. The tasks of volumes that share a pod take their backups together ([`group`]).
 
 mod confine;
+mod fingerprint;
+mod group;
+mod hook_session;
 mod hooks;
 mod restore;
 mod schedule;
+mod slots;
 mod sparse;
 mod take;
 mod task;
@@ -56,7 +60,8 @@ impl BackupTasks {
             node: node.to_owned(),
             volumes,
             copier,
-            backup_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_JOBS)),
+            waiting: group::WaitingBackups::default(),
+            backup_slots: slots::BackupSlots::new(),
             backup_namespaces: KeyedSemaphore::default(),
             restore_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_JOBS)),
         };
@@ -94,7 +99,8 @@ struct BackupContext {
     node: String,
     volumes: Arc<NodeVolumes>,
     copier: Arc<Copier>,
-    backup_slots: Arc<Semaphore>,
+    waiting: group::WaitingBackups,
+    backup_slots: slots::BackupSlots,
     /// A namespace takes one slot at a time, so that it cannot keep the others waiting.
     backup_namespaces: KeyedSemaphore<String>,
     restore_slots: Arc<Semaphore>,
@@ -106,11 +112,32 @@ struct RepositoryAccess {
     destination: Destination,
     path: RepositoryPath,
     password: String,
+    /// Of the whole node.
+    upload_bytes_per_second: Option<u64>,
+}
+
+impl RepositoryAccess {
+    /// `location` names a BackupLocation. The default is the cluster's own.
+    fn find(mut credentials: NodeCredentials, path: &RepositoryPath, location: Option<&str>) -> Option<Self> {
+        let (destination, mut passwords) = match location {
+            Some(name) => credentials
+                .locations
+                .remove(name)
+                .map(|it| (it.destination, it.passwords))?,
+            None => (credentials.destination, credentials.passwords),
+        };
+        Some(Self {
+            destination,
+            path: path.clone(),
+            password: passwords.remove(&path.uid)?,
+            upload_bytes_per_second: credentials.upload_bytes_per_second,
+        })
+    }
 }
 
 impl BackupContext {
     /// `None` until kube-controller-manager has handed out the password. Read for each job, and never stored.
-    async fn access(&self, path: &RepositoryPath) -> anyhow::Result<Option<RepositoryAccess>> {
+    async fn access(&self, path: &RepositoryPath, location: Option<&str>) -> anyhow::Result<Option<RepositoryAccess>> {
         let api = self.client.api::<Secret>();
         let name = format!("{}{}", secrets::NODE_SECRET_PREFIX, self.node);
         let secret = match api.get(secrets::NAMESPACE, &name).await {
@@ -120,16 +147,8 @@ impl BackupContext {
         let text = secret.data.as_ref().and_then(|data| data.get(secrets::CREDENTIALS_KEY));
         // The parser's error could quote a secret.
         let credentials = text.and_then(|text| serde_json::from_slice::<NodeCredentials>(&text.0).ok());
-        let mut credentials =
-            credentials.context("the node's backup credentials are from a newer release; upgrade it")?;
-        Ok(credentials
-            .passwords
-            .remove(&path.uid)
-            .map(|password| RepositoryAccess {
-                destination: credentials.destination,
-                path: path.clone(),
-                password,
-            }))
+        let credentials = credentials.context("the node's backup credentials are from a newer release; upgrade it")?;
+        Ok(RepositoryAccess::find(credentials, path, location))
     }
 }
 
@@ -139,4 +158,28 @@ async fn acquire(slots: &Arc<Semaphore>) -> OwnedSemaphorePermit {
         .acquire_owned()
         .await
         .expect("the semaphore is never closed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn location_has_its_own_destination_and_passwords() {
+        let credentials = serde_json::json!({
+            "destination": {"directory": "/own"},
+            "passwords": {"1": "a", "2": "b"},
+            "locations": {"old": {"destination": {"directory": "/old"}, "passwords": {"1": "c"}}}});
+        for (path, location, expected) in [
+            ("shop/data/1", None, Some("/own/ a")),
+            ("shop/data/1", Some("old"), Some("/old/ c")),
+            ("shop/data/2", Some("old"), None),
+            ("shop/data/1", Some("unknown"), None),
+        ] {
+            let credentials = serde_json::from_value(credentials.clone()).unwrap();
+            let access = RepositoryAccess::find(credentials, &path.parse().unwrap(), location);
+            let found = access.map(|access| format!("{} {}", access.destination.base_url(), access.password));
+            assert_eq!(found.as_deref(), expected, "{path} {location:?}");
+        }
+    }
 }

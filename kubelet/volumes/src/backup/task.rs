@@ -21,6 +21,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use volume_backup::{RepositoryPath, Restic, ResticError};
 
+use super::fingerprint::Fingerprint;
+use super::group::{self, Invitation};
 use super::take::{self, BackupRequest};
 use super::work_files::WorkFiles;
 use super::{BackupContext, RepositoryAccess, restore, schedule};
@@ -72,16 +74,20 @@ impl Job {
             .with_context(|| format!("cannot write to {}", self.files.directory().display()))
     }
 
-    async fn wait_for_access(&self, path: &RepositoryPath) -> anyhow::Result<RepositoryAccess> {
+    async fn wait_for_access(&self, path: &RepositoryPath, location: Option<&str>) -> anyhow::Result<RepositoryAccess> {
         let deadline = Instant::now() + PASSWORD_WAIT;
         loop {
-            if let Some(access) = self.context.access(path).await? {
+            if let Some(access) = self.context.access(path, location).await? {
                 return Ok(access);
             }
             self.check_cancelled()?;
+            let remedy = match location {
+                Some(name) => format!("the BackupLocation {name} is ready"),
+                None => "backup.volumes is set".to_owned(),
+            };
             anyhow::ensure!(
                 Instant::now() < deadline,
-                "the node has no password for the repository; check that backup.volumes is set, and that kube-controller-manager runs"
+                "the node has no password for the repository; check that {remedy}, and that kube-controller-manager runs"
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -106,6 +112,8 @@ pub(super) struct BackupTask {
     backup_status: BackupStatus,
     restore_status: Option<RestoreStatus>,
     next_report: Instant,
+    /// Of the data in the last good backup.
+    fingerprint: Option<Fingerprint>,
     backup_failures: u32,
     next_backup_attempt: Instant,
     locked_since: Option<Instant>,
@@ -135,6 +143,7 @@ impl BackupTask {
                 ..backup_status
             },
             restore_status: None,
+            fingerprint: None,
             next_report: Instant::now(),
             next_backup_attempt: Instant::now(),
             locked_since: None,
@@ -205,32 +214,52 @@ impl BackupTask {
         let request_id = volume.annotations().get(BACKUP_REQUEST_ANNOTATION).cloned();
         let is_manual = request_id.is_some() && request_id != self.backup_status.request;
         let is_due = schedule::is_due(policy, self.backup_status.last_good.as_ref(), Timestamp::now());
-        let is_scheduled = (is_due || self.backup_failures > 0) && self.next_backup_attempt <= Instant::now();
-        if !is_manual && !is_scheduled && self.next_report > Instant::now() {
+        let is_needed = is_due || self.backup_failures > 0;
+        let is_scheduled = is_needed && self.next_backup_attempt <= Instant::now();
+        let is_invited = match self.context.waiting.invitation(&self.key.name) {
+            Some(Invitation::IfDue) if !is_needed => {
+                self.context.waiting.decline(&self.key.name);
+                false
+            }
+            invitation => invitation.is_some(),
+        };
+        let should_start = is_manual || is_scheduled || is_invited;
+        if !should_start && self.next_report > Instant::now() {
             return;
         }
         self.backup_status.has_no_data = !self.has_data().await;
         if self.backup_status.has_no_data {
+            self.context.waiting.decline(&self.key.name);
             self.backup_status.error = None;
             self.backup_status.request = request_id;
             self.next_backup_attempt = Instant::now() + REPORT_INTERVAL;
             return self.report().await;
         }
-        let Some((claim, repository)) = claim_of(&volume).filter(|_| is_manual || is_scheduled) else {
+        let Some((claim, repository)) = claim_of(&volume).filter(|_| should_start) else {
             return;
         };
 
         let job = self.new_job(&volume);
         let last_good = self.backup_status.last_good.clone();
+        let fingerprint = self.fingerprint;
+        let invitation = if is_manual {
+            Invitation::Always
+        } else {
+            schedule::invitation(is_scheduled && self.locked_since.is_none(), self.backup_failures)
+        };
+        let volumes = self.cache.clone();
         let work = async {
+            let access = job.wait_for_access(&repository, None).await;
             let request = BackupRequest {
                 volume,
                 claim,
-                access: job.wait_for_access(&repository).await?,
+                access: access.inspect_err(|_| job.context.waiting.decline(&job.name))?,
+                namespace_uid: policy.namespace_uid.clone(),
                 last_good,
+                fingerprint,
                 is_manual,
             };
-            take::take(&job, request).await
+            group::back_up(&job, request, invitation, volumes).await
         };
         let is_wanted = |volume: &PersistentVolume| {
             volume.annotations().contains_key(BackupPolicy::KEY)
@@ -252,6 +281,7 @@ impl BackupTask {
             Ok(outcome) => {
                 tracing::info!(volume, snapshot = outcome.backup.snapshot, "backed up a volume");
                 self.backup_status.last_good = Some(outcome.backup);
+                self.fingerprint = outcome.fingerprint;
                 self.backup_failures = 0;
                 self.locked_since = None;
                 outcome.hook_error
@@ -301,7 +331,8 @@ impl BackupTask {
                 return Ok(());
             }
             let repository = request.repository.parse().map_err(anyhow::Error::msg)?;
-            restore::restore(&job, &request, job.wait_for_access(&repository).await?).await
+            let access = job.wait_for_access(&repository, request.location.as_deref()).await?;
+            restore::restore(&job, &request, access).await
         };
         let is_wanted =
             |volume: &PersistentVolume| RestoreRequest::pending(volume.annotations()).as_ref() == Some(&request);
@@ -402,7 +433,7 @@ impl BackupTask {
 }
 
 /// Whether a move has assigned the volume to this node, and its data is not at its path yet.
-fn is_arriving(volume: &PersistentVolume) -> bool {
+pub(super) fn is_arriving(volume: &PersistentVolume) -> bool {
     MoveRequest::from_annotations(volume.annotations())
         .is_some_and(|request| request.phase == MovePhase::Switched && !request.is_installed(volume.annotations()))
 }

@@ -10,6 +10,8 @@ use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 
+use super::mirror::FileVersion;
+
 type ShortDigest = [u8; 8];
 /// The digests of what restic compares, and of the original's inode and change time.
 type Entry = [ShortDigest; 2];
@@ -18,10 +20,10 @@ type Entry = [ShortDigest; 2];
 pub(crate) struct FileIndex(Vec<Entry>);
 
 impl FileIndex {
-    /// `path` is relative to the volume.
-    pub(super) fn add(&mut self, path: &Path, original: &Metadata) {
-        let visible = [original.size().cast_signed(), original.mtime(), original.mtime_nsec()];
-        let hidden = [original.ino().cast_signed(), original.ctime(), original.ctime_nsec()];
+    /// `path` is relative to the volume. `original` is `None` if it was changing when it was copied.
+    pub(super) fn add(&mut self, path: &Path, copy: &Metadata, original: Option<FileVersion>) {
+        let visible = [copy.size().cast_signed(), copy.mtime(), copy.mtime_nsec()];
+        let hidden = original.map_or([0; 3], |it| [it.inode.cast_signed(), it.changed.0, it.changed.1]);
         self.0.push([digest(visible, path), digest(hidden, path)]);
     }
 

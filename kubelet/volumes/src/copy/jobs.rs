@@ -1,8 +1,9 @@
 //! Runs the copies that kube-controller-manager requests, and reports their results in the PersistentVolumes.
 
-use super::file_index::FileIndex;
 use super::freezer::FrozenCgroup;
 use super::reserve::DiskThresholds;
+use super::{Consistency, CopyRequest, FinishedCopy};
+use crate::processes;
 use crate::provisioned::ProvisionedVolume;
 use crate::source::PodVolumeSource;
 use anyhow::Context as _;
@@ -211,7 +212,14 @@ impl Copier {
         };
         let (source, claim) = find()?;
         let target = ProvisionedVolume::from_volume(volume).context("not a volume of the built-in provisioner")?;
-        self.copy_data(source, target, claim, cancel).await?;
+        let cancel = cancel.clone();
+        let request = CopyRequest { source, target, cancel };
+        for copied in self
+            .copy_data(vec![request], vec![claim], Consistency::Required)
+            .await?
+        {
+            copied?;
+        }
         find().map(drop)
     }
 
@@ -219,20 +227,21 @@ impl Copier {
         (self.namespaces.acquire(namespace).await, self.slots.acquire().await)
     }
 
-    /// The caller holds a slot for the claim's namespace.
+    /// Copies the volumes of `claims` at one instant. The caller holds a slot for their namespace.
     pub(crate) async fn copy_data(
         self: &Arc<Self>,
-        source: PathBuf,
-        target: ProvisionedVolume,
-        claim: ObjectReference,
-        cancel: &CancellationToken,
-    ) -> std::io::Result<Option<FileIndex>> {
+        requests: Vec<CopyRequest>,
+        claims: Vec<ObjectReference>,
+        consistency: Consistency,
+    ) -> std::io::Result<Vec<std::io::Result<Option<FinishedCopy>>>> {
         let copier = self.clone();
-        let cancel = cancel.clone();
-        tokio::task::spawn_blocking(move || {
-            super::create(&source, &target, &copier.eviction, &cancel, || copier.pause(&claim))
-        })
-        .await?
+        let copied = tokio::task::spawn_blocking(move || {
+            let writers = || copier.processes(&claims);
+            super::create(&requests, &copier.eviction, consistency, &writers, || {
+                copier.pause(&claims)
+            })
+        });
+        Ok(copied.await?)
     }
 
     pub(crate) fn cgroups(&self) -> &CgroupManager {
@@ -247,9 +256,13 @@ impl Copier {
         self.pods.synced().await;
     }
 
-    /// The pods that can write to the PVC.
-    pub(crate) fn writers_of(&self, claim: &ObjectReference) -> Vec<Arc<Pod>> {
-        let is_writer = |pod: &Arc<Pod>| {
+    pub(crate) fn pods(&self) -> &Cache<Pod> {
+        &self.pods
+    }
+
+    /// The pods that can write to any of the PVCs.
+    pub(crate) fn writers_of(&self, claims: &[ObjectReference]) -> Vec<Arc<Pod>> {
+        let writes = |pod: &Pod, claim: &ObjectReference| {
             let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
             let writable = PodVolumeSource::Claim {
                 name: claim.name.clone().unwrap_or_default(),
@@ -258,10 +271,22 @@ impl Copier {
             pod.metadata.namespace == claim.namespace
                 && volumes.any(|it| PodVolumeSource::classify(pod, it) == writable)
         };
-        self.pods.list().into_iter().filter(is_writer).collect()
+        let pods = self.pods.list().into_iter();
+        pods.filter(|pod| claims.iter().any(|claim| writes(pod, claim)))
+            .collect()
     }
 
-    fn pause(&self, claim: &ObjectReference) -> Vec<FrozenCgroup> {
+    fn processes(&self, claims: &[ObjectReference]) -> Vec<i32> {
+        let pods = self.writers_of(claims);
+        let directories = pods
+            .iter()
+            .filter_map(|pod| self.cgroups.directory("pids", &self.cgroups.pod_path(pod)));
+        directories
+            .flat_map(|directory| processes::in_cgroup(&directory))
+            .collect()
+    }
+
+    fn pause(&self, claims: &[ObjectReference]) -> Vec<FrozenCgroup> {
         let freeze = |pod: &Arc<Pod>| {
             let cgroup = self.cgroups.pod_path(pod);
             // A pod that is not running has no cgroup.
@@ -274,7 +299,7 @@ impl Copier {
                 .inspect_err(|error| tracing::warn!(%error, pod = %pod.key(), "cannot pause a pod"))
                 .ok()
         };
-        self.writers_of(claim).iter().filter_map(freeze).collect()
+        self.writers_of(claims).iter().filter_map(freeze).collect()
     }
 }
 

@@ -7,9 +7,12 @@
 //! pass also compares the contents of files that were read soon after a change. It then has every write that ended
 //! before it began.
 //!
+//! After the first pass, a [`ChangeTracker`] selects what to visit. Without one, every pass visits everything.
+//!
 //! The source is reached only through descriptors, so that a symlink is never followed and a FIFO or device never opened.
 
 use super::file_index::FileIndex;
+use super::tracker::{ChangeTracker, Selection};
 use super::{cannot, file};
 use kubelet_base::walk;
 use nix::errno::Errno;
@@ -22,7 +25,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// File times come from a clock that ticks at least every 10 ms. A file that changed more recently than this can change
 /// again without getting a new time.
@@ -38,9 +41,9 @@ pub(crate) const PATH_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_CLOEXEC);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileVersion {
     device: u64,
-    inode: u64,
+    pub(super) inode: u64,
     size: u64,
-    changed: (i64, i64),
+    pub(super) changed: (i64, i64),
 }
 
 impl FileVersion {
@@ -58,16 +61,20 @@ impl FileVersion {
     }
 }
 
+fn change_time(metadata: &Metadata) -> i128 {
+    i128::from(metadata.ctime()) * 1_000_000_000 + i128::from(metadata.ctime_nsec())
+}
+
 pub(crate) fn changed_within(metadata: &Metadata, period: Duration) -> bool {
-    let changed = i128::from(metadata.ctime()) * 1_000_000_000 + i128::from(metadata.ctime_nsec());
-    jiff::Timestamp::now().as_nanosecond().abs_diff(changed) < period.as_nanos()
+    jiff::Timestamp::now().as_nanosecond().abs_diff(change_time(metadata)) < period.as_nanos()
 }
 
 pub(super) struct Mirror<'a> {
     source: &'a Path,
     pub target: PathBuf,
-    /// The files that the last pass found up to date.
+    /// Filled by [`Self::audit`].
     pub index: FileIndex,
+    pub tracker: Option<ChangeTracker>,
     /// Has the copy of each file with hard links, named after the original's inode.
     links: PathBuf,
     /// By the inode of the copy.
@@ -77,65 +84,157 @@ pub(super) struct Mirror<'a> {
     /// The path in the volume that is being copied, for errors.
     position: PathBuf,
     changes: usize,
+    /// When the pass gives up.
+    deadline: Option<Instant>,
+    /// No pass follows, so files are copied even while they change.
+    is_last_pass: bool,
     /// Aborts the copy by failing.
-    check: &'a dyn Fn() -> io::Result<()>,
+    check: Box<dyn Fn() -> io::Result<()> + 'a>,
 }
 
 impl<'a> Mirror<'a> {
     /// `staging` is an empty directory that only root can enter.
-    pub(super) fn new(source: &'a Path, staging: &Path, check: &'a dyn Fn() -> io::Result<()>) -> io::Result<Self> {
+    pub(super) fn new(source: &'a Path, staging: &Path, check: impl Fn() -> io::Result<()> + 'a) -> io::Result<Self> {
         let links = staging.join("links");
         fs::create_dir(&links)?;
         Ok(Self {
             source,
             target: staging.join("data"),
             index: FileIndex::default(),
+            tracker: None,
             links,
             copied: HashMap::new(),
             unconfirmed: HashSet::new(),
             position: "/".into(),
             changes: 0,
-            check,
+            deadline: None,
+            is_last_pass: false,
+            check: Box::new(check),
         })
     }
 
-    /// Returns whether the copy was already up to date.
-    pub(super) fn pass(&mut self) -> io::Result<bool> {
+    /// Returns whether the copy was already up to date. `writable` has the inodes that can change without an event, if
+    /// they are known. After a pass that reaches its deadline, only [`Self::last_pass`] can complete the copy.
+    pub(super) fn pass(&mut self, writable: Option<&HashSet<u64>>, deadline: Option<Instant>) -> io::Result<bool> {
         self.changes = 0;
-        self.index = FileIndex::default();
-        // An administrator may have replaced the volume itself with a symlink.
-        let source = open(self.source, PATH_FLAGS, Mode::empty())?.into();
-        let updated = self.update(&source, &self.target.clone(), 0);
-        updated.map_err(cannot("copy", &self.position))?;
-        Ok(self.changes == 0)
+        self.position = "/".into();
+        self.deadline = deadline;
+        let tracker = self.tracker.as_mut();
+        let selection = tracker
+            .zip(writable)
+            .and_then(|(tracker, writable)| tracker.select(writable));
+        match self.update(&self.open_source()?, &self.target.clone(), 0, selection.as_ref()) {
+            Ok(()) => Ok(self.changes == 0),
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && self.is_late() => Ok(false),
+            Err(error) => Err(cannot("copy", &self.position)(error)),
+        }
     }
 
-    fn update(&mut self, source: &File, target: &Path, depth: usize) -> io::Result<()> {
+    /// Completes the copy with each file as it is found.
+    pub(super) fn last_pass(&mut self) -> io::Result<()> {
+        self.tracker = None;
+        self.is_last_pass = true;
+        self.pass(None, None).map(drop)
+    }
+
+    /// Builds the index. Returns false if the tracker has missed a write before `instant`, such as one through a hard
+    /// link that existed only between two passes, or through a mapping of a process outside the pods.
+    pub(super) fn audit(&mut self, instant: jiff::Timestamp) -> io::Result<bool> {
+        self.index = FileIndex::default();
+        self.position = "/".into();
+        let source = self.tracker.take().map(|_| self.open_source()).transpose()?;
+        let limit = instant.as_nanosecond() - SETTLE_TIME.as_nanos().cast_signed();
+        self.audit_entry(source.as_ref(), &self.target.clone(), limit)
+    }
+
+    fn audit_entry(&mut self, source: Option<&File>, target: &Path, limit: i128) -> io::Result<bool> {
+        let copy = target.symlink_metadata()?;
+        if copy.is_file() {
+            let version = self.copied.get(&copy.ino()).copied().flatten();
+            self.index.add(&self.position, &copy, version);
+            let Some((source, version)) = source.zip(version) else {
+                return Ok(true);
+            };
+            let original = source.metadata()?;
+            let visible = |file: &Metadata| (file.size(), file.mtime(), file.mtime_nsec());
+            let is_comparable = original.ino() == version.inode && change_time(&original) < limit;
+            return Ok(!is_comparable || visible(&original) == visible(&copy));
+        }
+        let mut is_complete = true;
+        if copy.is_dir() {
+            (self.check)()?;
+            let directory = walk::open_root(target)?;
+            for entry in fs::read_dir(descriptor_path(&directory))? {
+                let entry = entry?;
+                let name = entry.file_name();
+                let original = source.and_then(|source| open_entry(source, &name).ok());
+                self.position.push(&name);
+                is_complete &= self.audit_entry(original.as_ref(), &entry.path(), limit)?;
+                self.position.pop();
+            }
+        }
+        Ok(is_complete)
+    }
+
+    fn open_source(&self) -> io::Result<File> {
+        // An administrator may have replaced the volume itself with a symlink.
+        Ok(open(self.source, PATH_FLAGS, Mode::empty())?.into())
+    }
+
+    fn is_late(&self) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= Instant::now())
+    }
+
+    /// Calls the tracker with the present path, and gives it up if it fails.
+    fn track<T>(&mut self, call: impl FnOnce(&mut ChangeTracker, &Path) -> io::Result<T>) -> Option<T> {
+        let result = call(self.tracker.as_mut()?, &self.position);
+        if let Err(error) = &result {
+            tracing::warn!(%error, volume = %self.source.display(), "cannot track changes, so a pause must visit every file");
+            self.tracker = None;
+        }
+        result.ok()
+    }
+
+    fn revisit(&mut self) {
+        if let Some(tracker) = &mut self.tracker {
+            tracker.revisit(&self.position);
+        }
+    }
+
+    fn update(&mut self, source: &File, target: &Path, depth: usize, selection: Option<&Selection>) -> io::Result<()> {
         (self.check)()?;
+        if self.is_late() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
         if depth > MAX_DEPTH || self.copied.len() > MAX_FILES {
             return Err(too_large());
         }
         let metadata = source.metadata()?;
         let (version, changes) = (FileVersion::of(&metadata), self.changes);
         if metadata.is_dir() {
-            self.update_entries(source, target, depth)?;
+            self.update_entries(source, target, depth, selection)?;
         }
         if metadata.is_file() && self.is_current(target, version) {
             self.confirm(source, target, &metadata)?;
-            self.index.add(&self.position, &metadata);
         }
-        if changes == self.changes && self.is_current(target, version) {
+        // An abandoned pass may have changed a directory without setting its times again.
+        let is_suspect = self.is_last_pass && metadata.is_dir();
+        if changes == self.changes && !is_suspect && self.is_current(target, version) {
             return Ok(());
         }
         self.changes += 1;
+        if version.is_none() {
+            self.revisit();
+        }
         let link = self.links.join(format!("{}-{}", metadata.dev(), metadata.ino()));
         let is_linked = !metadata.is_dir() && metadata.nlink() > 1;
         if !metadata.is_dir() {
+            self.track(|tracker, path| tracker.record(&metadata, path));
             walk::remove(target)?;
             if is_linked && self.is_current(&link, version) {
                 return fs::hard_link(&link, target);
             }
-            self.create(source, target, &metadata, version.is_some())?;
+            self.create(source, target, &metadata, version.is_some() || self.is_last_pass)?;
         }
         file::copy_metadata(&descriptor_path(source), target, &metadata)
             .map_err(cannot("copy the attributes of", &self.position))?;
@@ -154,17 +253,18 @@ impl<'a> Mirror<'a> {
 
     /// Marks an unconfirmed copy as outdated if its contents differ.
     fn confirm(&mut self, source: &File, target: &Path, metadata: &Metadata) -> io::Result<()> {
-        let is_final = !changed_within(metadata, MAX_WRITE_TIME);
-        if !is_final && self.changes > 0 {
-            // The next pass would have to compare it again.
-            return Ok(());
-        }
         let inode = target.symlink_metadata()?.ino();
         if !self.unconfirmed.contains(&inode) {
             return Ok(());
         }
+        let is_final = !changed_within(metadata, MAX_WRITE_TIME);
+        if !is_final && self.changes > 0 {
+            // The next pass would have to compare it again.
+            self.revisit();
+            return Ok(());
+        }
         let copy = File::options().read(true).custom_flags(libc::O_NOATIME).open(target)?;
-        if !file::has_contents(&open_contents(source)?, &copy, self.check)? {
+        if !file::has_contents(&open_contents(source)?, &copy, &*self.check)? {
             self.copied.insert(inode, None);
         } else if is_final {
             self.unconfirmed.remove(&inode);
@@ -190,30 +290,33 @@ impl<'a> Mirror<'a> {
         if changed_within(metadata, MAX_WRITE_TIME) {
             self.unconfirmed.insert(to.metadata()?.ino());
         }
-        file::copy_contents(&from, &to, metadata.size(), self.check)
+        file::copy_contents(&from, &to, metadata.size(), &*self.check)
     }
 
-    fn update_entries(&mut self, source: &File, target: &Path, depth: usize) -> io::Result<()> {
-        if !target.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+    fn update_entries(
+        &mut self,
+        source: &File,
+        target: &Path,
+        depth: usize,
+        selection: Option<&Selection>,
+    ) -> io::Result<()> {
+        let is_watched = self.track(|tracker, path| tracker.watch(source, path)) == Some(true);
+        let exists = target.symlink_metadata().is_ok_and(|found| found.is_dir());
+        if !exists {
             self.changes += 1;
             walk::remove(target)?;
             fs::create_dir(target)?;
         }
         let directory = walk::open_root(target)?;
         let target = descriptor_path(&directory);
-        for entry in fs::read_dir(descriptor_path(source))? {
-            let name = entry?.file_name();
-            match open_entry(source, &name) {
-                Ok(entry) => {
-                    self.position.push(&name);
-                    self.update(&entry, &target.join(&name), depth + 1)?;
-                    self.position.pop();
-                }
-                Err(Errno::ENOENT) => self.changes += 1,
-                // What is mounted in a volume is not part of it.
-                Err(Errno::EXDEV) => {}
-                Err(errno) => return Err(errno.into()),
+        if let Some(selection) = selection.filter(|_| is_watched && exists) {
+            for (name, below) in &selection.0 {
+                self.update_entry(source, &target, name, depth, Some(below))?;
             }
+            return Ok(());
+        }
+        for entry in fs::read_dir(descriptor_path(source))? {
+            self.update_entry(source, &target, &entry?.file_name(), depth, None)?;
         }
         for entry in fs::read_dir(&target)? {
             let entry = entry?;
@@ -225,6 +328,33 @@ impl<'a> Mirror<'a> {
                 }
                 Err(errno) => return Err(errno.into()),
             }
+        }
+        Ok(())
+    }
+
+    fn update_entry(
+        &mut self,
+        source: &File,
+        target: &Path,
+        name: &OsStr,
+        depth: usize,
+        selection: Option<&Selection>,
+    ) -> io::Result<()> {
+        let copy = target.join(name);
+        match open_entry(source, name) {
+            Ok(entry) => {
+                self.position.push(name);
+                self.update(&entry, &copy, depth + 1, selection)?;
+                self.position.pop();
+            }
+            // It was listed a moment ago.
+            Err(Errno::ENOENT) if selection.is_none() => self.changes += 1,
+            // What is mounted in a volume is not part of it.
+            Err(Errno::ENOENT | Errno::EXDEV) => {
+                self.changes += usize::from(copy.symlink_metadata().is_ok());
+                walk::remove(&copy)?;
+            }
+            Err(errno) => return Err(errno.into()),
         }
         Ok(())
     }

@@ -6,14 +6,16 @@
 pub(super) mod file;
 pub(super) mod file_index;
 mod freezer;
+mod inotify;
 pub mod jobs;
 pub(super) mod mirror;
 pub mod reserve;
 #[cfg(test)]
 pub(super) mod tests;
+mod tracker;
 
 use super::provisioned::ProvisionedVolume;
-use super::quota;
+use super::{processes, quota};
 use file_index::FileIndex;
 use kubelet_base::dir_usage::{self, DiskUsage};
 use kubelet_base::walk;
@@ -23,37 +25,152 @@ use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
+use tracker::{ChangeTracker, TrackingBudget};
 
 const PASSES_BEFORE_PAUSE: usize = 3;
 const PASSES_DURING_PAUSE: usize = 10;
 
-/// Creates `target` with the data that `source` had at one instant. If the data keeps changing, calls `pause` and holds
-/// its result while it finishes. Returns the index of the copy, or `None` if `target` already existed.
+pub(crate) struct CopyRequest {
+    pub source: PathBuf,
+    pub target: ProvisionedVolume,
+    pub cancel: CancellationToken,
+}
+
+/// What to do if the data changes too much to be copied at one instant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    Required,
+    Preferred,
+}
+
+#[derive(Debug)]
+pub(crate) struct FinishedCopy {
+    pub index: FileIndex,
+    pub is_inconsistent: bool,
+}
+
+/// Creates each target with the data that its source had at one instant, which is the same for all. If the data keeps
+/// changing, calls `pause` and holds its result while it finishes. `writers` lists the processes that can change it.
 ///
-/// # Errors
-///
-/// On I/O errors, if cancelled, or if the data changes even then. No partial copy is left.
+/// Returns a result for each request, which is `None` if the target already existed. A copy that fails or is cancelled
+/// leaves nothing behind, and the others continue.
 pub(crate) fn create<P>(
-    source: &Path,
-    target: &ProvisionedVolume,
+    requests: &[CopyRequest],
     eviction: &DiskThresholds,
-    cancel: &CancellationToken,
-    pause: impl FnOnce() -> P,
-) -> io::Result<Option<FileIndex>> {
-    let clean_up = || remove_staging(&target.path).map_err(cannot("remove", &staging_path(&target.path)));
-    clean_up()?;
-    let mut index = None;
-    if !target.path.try_exists().map_err(cannot("read", &target.path))? {
-        let built = build(source, target, eviction, cancel, pause).map_err(cannot("create", &target.path));
-        let cleaned = clean_up();
-        index = Some(built?);
-        cleaned?;
+    consistency: Consistency,
+    writers: &dyn Fn() -> Vec<i32>,
+    pause: impl Fn() -> P,
+) -> Vec<io::Result<Option<FinishedCopy>>> {
+    let mut group = CopyGroup {
+        members: requests.iter().map(|request| stage(request, eviction)).collect(),
+        writers,
+    };
+    let is_inconsistent = !group.copy_at_one_instant(pause);
+    if is_inconsistent {
+        group.all(|mirror| {
+            if consistency == Consistency::Required {
+                return Err(io::Error::other(format!(
+                    "the source changes more than can be copied in a pause of {} seconds: stop its pods, or use a file system with reflinks",
+                    freezer::MAX_PAUSE_SECONDS
+                )));
+            }
+            mirror.last_pass()?;
+            mirror.audit(jiff::Timestamp::now())
+        });
     }
+    let members = requests.iter().zip(group.members);
+    members
+        .map(|(request, staged)| finish(&request.target, staged, is_inconsistent))
+        .collect()
+}
+
+struct StagedCopy<'a> {
+    mirror: Mirror<'a>,
+    /// Opened before the writes, so that syncfs reports their errors.
+    file_system: File,
+}
+
+struct CopyGroup<'a> {
+    members: Vec<io::Result<Option<StagedCopy<'a>>>>,
+    writers: &'a dyn Fn() -> Vec<i32>,
+}
+
+impl<'a> CopyGroup<'a> {
+    /// Whether `step` returns true for all copies. One for which it fails leaves the group.
+    fn all(&mut self, mut step: impl FnMut(&mut Mirror<'a>) -> io::Result<bool>) -> bool {
+        let mut holds = true;
+        for member in &mut self.members {
+            let Ok(Some(staged)) = member else { continue };
+            match step(&mut staged.mirror) {
+                Ok(result) => holds &= result,
+                Err(error) => *member = Err(error),
+            }
+        }
+        holds
+    }
+
+    fn copy_at_one_instant<P>(&mut self, pause: impl Fn() -> P) -> bool {
+        let budget = TrackingBudget::new();
+        self.all(|mirror| {
+            let tracker = ChangeTracker::new(budget.clone());
+            let warn =
+                |error: &io::Error| tracing::warn!(%error, "cannot use inotify, so a pause must visit every file");
+            mirror.tracker = tracker.inspect_err(warn).ok();
+            Ok(true)
+        });
+        // An audit ends the tracking, so the second attempt visits every file.
+        for _ in 0..2 {
+            let instant = self.converge(PASSES_BEFORE_PAUSE, None).or_else(|| {
+                let _paused = pause();
+                let thaw = Instant::now() + Duration::from_secs(freezer::MAX_PAUSE_SECONDS.into());
+                self.converge(PASSES_DURING_PAUSE, Some(thaw))
+            });
+            let Some(instant) = instant else { return false };
+            if self.all(|mirror| mirror.audit(instant)) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns the start of the first pass that finds no change in any volume.
+    fn converge(&mut self, passes: usize, deadline: Option<Instant>) -> Option<jiff::Timestamp> {
+        for _ in 0..passes {
+            std::thread::sleep(mirror::SETTLE_TIME);
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                break;
+            }
+            let instant = jiff::Timestamp::now();
+            let writable = processes::writable_inodes(&(self.writers)()).ok();
+            if self.all(|mirror| mirror.pass(writable.as_ref(), deadline)) {
+                return Some(instant);
+            }
+        }
+        None
+    }
+}
+
+fn finish(
+    target: &ProvisionedVolume,
+    staged: io::Result<Option<StagedCopy<'_>>>,
+    is_inconsistent: bool,
+) -> io::Result<Option<FinishedCopy>> {
+    let install = |staged: StagedCopy<'_>| -> io::Result<FinishedCopy> {
+        nix::unistd::syncfs(&staged.file_system)?;
+        std::fs::rename(&staged.mirror.target, &target.path)?;
+        let index = staged.mirror.index;
+        Ok(FinishedCopy { index, is_inconsistent })
+    };
+    let installed = staged.and_then(|staged| staged.map(install).transpose());
+    let cleaned = remove_staging(&target.path).map_err(cannot("remove", &staging_path(&target.path)));
+    let copy = installed.map_err(cannot("create", &target.path))?;
+    cleaned?;
     // The volume exists, so this sets its size as for a provisioned one.
     target.create().map_err(cannot("set the size of", &target.path))?;
     target.sync_parent().map_err(cannot("sync", &target.path))?;
-    Ok(index)
+    Ok(copy)
 }
 
 /// Adds the operation and its path to a bare system error.
@@ -68,13 +185,13 @@ pub(super) fn cannot(operation: &str, path: &Path) -> impl FnOnce(io::Error) -> 
     }
 }
 
-fn build<P>(
-    source: &Path,
-    target: &ProvisionedVolume,
-    eviction: &DiskThresholds,
-    cancel: &CancellationToken,
-    pause: impl FnOnce() -> P,
-) -> io::Result<FileIndex> {
+/// `None` if the target exists.
+fn stage<'a>(request: &'a CopyRequest, eviction: &DiskThresholds) -> io::Result<Option<StagedCopy<'a>>> {
+    let CopyRequest { source, target, cancel } = request;
+    remove_staging(&target.path).map_err(cannot("remove", &staging_path(&target.path)))?;
+    if target.path.try_exists().map_err(cannot("read", &target.path))? {
+        return Ok(None);
+    }
     if !source.try_exists()? {
         return Err(io::Error::other(
             "the source has no data on this node: no pod has used it yet, or its disk is not mounted",
@@ -83,7 +200,6 @@ fn build<P>(
     let staging = staging_path(&target.path);
     target.create_parent()?;
     DirBuilder::new().mode(0o700).create(&staging)?;
-    // Opened before the writes, so that syncfs reports their errors.
     let file_system = File::open(&staging)?;
     if !target.is_device {
         // The copy inherits the project. Until it is complete, a renamed directory can be in it twice.
@@ -91,41 +207,20 @@ fn build<P>(
         let _ = quota::apply(&staging, target.size.saturating_mul(2));
     }
     // Inside a project, the free space is that of its quota.
-    let reserve = DiskReserve::new(staging.parent().unwrap_or(&staging), eviction)?;
+    let reserve = DiskReserve::new(target.path.parent().unwrap_or(&target.path), eviction)?;
     let mut needed = dir_usage::measure(&source.canonicalize()?);
     if file::supports_reflinks(&staging)? {
         needed.bytes = 0;
     }
     reserve.check(needed)?;
-    let check = || {
+    let check = move || {
         if cancel.is_cancelled() {
             return Err(io::Error::other("the copy was cancelled"));
         }
         reserve.check(DiskUsage::default())
     };
-    let mut mirror = Mirror::new(source, &staging, &check)?;
-    if !converge(&mut mirror, PASSES_BEFORE_PAUSE)? {
-        let _paused = pause();
-        if !converge(&mut mirror, PASSES_DURING_PAUSE)? {
-            return Err(io::Error::other(format!(
-                "the source changes more than can be copied in a pause of {} seconds: stop its pods, or use a file system with reflinks",
-                freezer::MAX_PAUSE_SECONDS
-            )));
-        }
-    }
-    nix::unistd::syncfs(&file_system)?;
-    std::fs::rename(&mirror.target, &target.path)?;
-    Ok(mirror.index)
-}
-
-fn converge(mirror: &mut Mirror<'_>, passes: usize) -> io::Result<bool> {
-    for _ in 0..passes {
-        std::thread::sleep(mirror::SETTLE_TIME);
-        if mirror.pass()? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let mirror = Mirror::new(source, &staging, check)?;
+    Ok(Some(StagedCopy { mirror, file_system }))
 }
 
 fn staging_path(volume: &Path) -> PathBuf {

@@ -1,5 +1,6 @@
 use super::*;
 use kubelet_base::threshold::{EvictionSignal, EvictionThreshold, ThresholdValue};
+use std::collections::HashSet;
 use std::io::Read as _;
 use std::os::fd::{AsRawFd as _, FromRawFd as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -38,7 +39,7 @@ impl Disk {
         self.sh(&format!("cd {directory}; {DESCRIBE}"))
     }
 
-    fn copy<P>(&self, pause: impl FnOnce() -> P) -> io::Result<()> {
+    fn copy<P>(&self, pause: impl Fn() -> P) -> io::Result<()> {
         self.copy_with(&DiskThresholds::default(), &CancellationToken::new(), pause)
     }
 
@@ -46,15 +47,47 @@ impl Disk {
         &self,
         eviction: &DiskThresholds,
         cancel: &CancellationToken,
-        pause: impl FnOnce() -> P,
+        pause: impl Fn() -> P,
     ) -> io::Result<()> {
-        let target = ProvisionedVolume {
-            path: self.0.path().join("volumes/copy"),
-            is_device: false,
-            size: 1 << 30,
+        let request = CopyRequest {
+            cancel: cancel.clone(),
+            ..self.request("source", "volumes/copy")
         };
-        create(&self.0.path().join("source"), &target, eviction, cancel, pause).map(drop)
+        let mut copied = create(&[request], eviction, Consistency::Required, &this_process, pause);
+        copied.remove(0).map(drop)
     }
+
+    fn request(&self, source: &str, target: &str) -> CopyRequest {
+        CopyRequest {
+            source: self.0.path().join(source),
+            target: ProvisionedVolume {
+                path: self.0.path().join(target),
+                is_device: false,
+                size: 1 << 30,
+            },
+            cancel: CancellationToken::new(),
+        }
+    }
+}
+
+fn this_process() -> Vec<i32> {
+    vec![std::process::id().cast_signed()]
+}
+
+fn tracked<'a>(source: &'a Path, check: impl Fn() -> io::Result<()> + 'a) -> Mirror<'a> {
+    let mut mirror = Mirror::new(source, &source.with_file_name("staging"), check).unwrap();
+    mirror.tracker = Some(ChangeTracker::new(TrackingBudget::new()).unwrap());
+    mirror
+}
+
+/// With no file open for writing.
+fn pass(mirror: &mut Mirror<'_>) -> bool {
+    std::thread::sleep(mirror::SETTLE_TIME);
+    mirror.pass(Some(&HashSet::new()), None).unwrap()
+}
+
+fn converge(mirror: &mut Mirror<'_>) -> bool {
+    (0..3).any(|_| pass(mirror))
 }
 
 impl Drop for Disk {
@@ -84,10 +117,16 @@ fn copy_keeps_metadata_and_follows_no_symlink_as_root() {
 
 #[test]
 fn later_passes_apply_every_kind_of_change_as_root() {
+    apply_every_kind_of_change(true);
+    apply_every_kind_of_change(false);
+}
+
+fn apply_every_kind_of_change(is_tracked: bool) {
     let disk = Disk::new("ext4");
     disk.sh("mkdir other staging; echo secret > other/file; cd source; mkdir d; echo a > d/file; ln d/file hard; ln -s $PWD/../other link");
     let (source, other) = (disk.0.path().join("source"), disk.describe("other"));
-    let mut mirror = Mirror::new(&source, &disk.0.path().join("staging"), &|| Ok(())).unwrap();
+    let mut mirror = tracked(&source, || Ok(()));
+    mirror.tracker.take_if(|_| !is_tracked);
     for change in [
         "true",
         "touch -r hard ../time; echo b > hard; touch -r ../time hard",
@@ -97,10 +136,15 @@ fn later_passes_apply_every_kind_of_change_as_root() {
         "mv d e; ln -s $PWD/../other d",
         "rm hard; setfacl -k e",
         "rm -r e; echo c > e",
+        "mkdir -p p/in q/in; echo p > p/in/file; echo q > q/in/file",
+        "mv p r; mv q p; mv r q",
+        "echo more >> p/in/file",
+        "ln e q/in/second",
+        "echo d > q/in/second; rm q/in/second",
     ] {
         disk.sh(&format!("cd source; {change}"));
-        assert!(!mirror.pass().unwrap(), "{change}");
-        assert!(converge(&mut mirror, 2).unwrap(), "{change}");
+        assert!(!pass(&mut mirror), "{change}");
+        assert!(converge(&mut mirror), "{change}");
         // The staging directory holds an additional link.
         disk.sh("rm -rf seen; cp -a staging/data seen");
         assert_eq!(disk.describe("seen"), disk.describe("source"), "{change}");
@@ -130,6 +174,127 @@ fn copy_of_a_busy_volume_is_from_one_instant_as_root() {
     let sizes = disk.sh("cd volumes/copy; stat -c %s $(seq 100 -1 1)");
     let sizes: Vec<u64> = sizes.lines().map(|size| size.parse().unwrap()).collect();
     assert!(sizes.is_sorted() && sizes[99] - sizes[0] <= 1, "{sizes:?}");
+}
+
+#[test]
+fn tracked_pass_visits_only_what_changed_as_root() {
+    for kind in ["ext4", "xfs", "btrfs"] {
+        let disk = Disk::new(kind);
+        disk.sh("mkdir staging; cd source; touch log $(seq 500)");
+        let source = disk.0.path().join("source");
+        let checks = std::cell::Cell::new(0);
+        let mut mirror = tracked(&source, || {
+            checks.set(checks.get() + 1);
+            Ok(())
+        });
+        assert!(converge(&mut mirror));
+        checks.set(0);
+        disk.sh("cd source; echo line >> log; mv 1 new; rm 2");
+        assert!(converge(&mut mirror));
+        assert!(checks.get() < 30, "{kind}: {}", checks.get());
+        assert_eq!(disk.describe("staging/data"), disk.describe("source"), "{kind}");
+    }
+}
+
+#[test]
+fn write_through_a_mapping_is_copied_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("mkdir staging; echo old > source/mapped");
+    let source = disk.0.path().join("source");
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open(source.join("mapped"))
+        .unwrap();
+    // SAFETY: the mapping is new.
+    let page = unsafe {
+        libc::mmap(
+            std::ptr::null_mut(),
+            4,
+            libc::PROT_WRITE,
+            libc::MAP_SHARED,
+            file.as_raw_fd(),
+            0,
+        )
+    };
+    assert_ne!(page, libc::MAP_FAILED);
+    drop(file);
+    let mut mirror = tracked(&source, || Ok(()));
+    assert!(converge(&mut mirror));
+    // SAFETY: the page is writable, and never unmapped.
+    unsafe { page.cast::<[u8; 3]>().write_volatile(*b"new") };
+    let writable = processes::writable_inodes(&this_process()).unwrap();
+    assert!(!mirror.pass(Some(&writable), None).unwrap());
+    assert!(converge(&mut mirror));
+    assert_eq!(disk.sh("cat staging/data/mapped"), "new\n");
+}
+
+#[test]
+fn audit_finds_a_write_without_an_event_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("mkdir staging; echo old > source/file");
+    let source = disk.0.path().join("source");
+    let mut mirror = tracked(&source, || Ok(()));
+    assert!(converge(&mut mirror));
+    disk.sh("ln source/file outside; echo newer > outside; rm outside");
+    assert!(converge(&mut mirror));
+    let later = jiff::Timestamp::now() + Duration::from_secs(1);
+    assert!(!mirror.audit(later).unwrap());
+    assert!(converge(&mut mirror) && mirror.audit(later).unwrap());
+    disk.sh("diff -r source staging/data");
+}
+
+#[test]
+fn pass_ends_at_its_deadline_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("mkdir staging; echo data > source/file");
+    let source = disk.0.path().join("source");
+    let mut mirror = tracked(&source, || Ok(()));
+    assert!(!mirror.pass(None, Some(Instant::now())).unwrap());
+    assert!(!mirror.target.exists());
+    mirror.last_pass().unwrap();
+    assert_eq!(disk.describe("staging/data"), disk.describe("source"));
+}
+
+#[test]
+fn group_has_one_pause_and_survives_a_failing_member_as_root() {
+    let disk = Disk::new("ext4");
+    disk.sh("mkdir second");
+    let pauses = std::cell::Cell::new(0);
+    // It is called before each pass.
+    let write = || {
+        if pauses.get() == 0 {
+            disk.sh("echo row >> source/table; echo row >> second/log");
+        }
+        Vec::new()
+    };
+    let requests = [("source", "a"), ("missing", "b"), ("second", "c")].map(|(from, to)| disk.request(from, to));
+    let pause = || pauses.set(pauses.get() + 1);
+    let copied = create(
+        &requests,
+        &DiskThresholds::default(),
+        Consistency::Required,
+        &write,
+        pause,
+    );
+    assert_eq!(Vec::from_iter(copied.iter().map(Result::is_ok)), [true, false, true]);
+    assert_eq!(pauses.get(), 1);
+    disk.sh("cmp a/table c/log; cmp a/table source/table");
+}
+
+#[test]
+fn source_that_never_rests_is_copied_only_if_consistency_is_optional_as_root() {
+    let disk = Disk::new("ext4");
+    let write = || {
+        disk.sh("echo row >> source/table");
+        Vec::new()
+    };
+    let requests = [disk.request("source", "copy")];
+    let copy = |consistency| create(&requests, &DiskThresholds::default(), consistency, &write, || ()).remove(0);
+    let error = copy(Consistency::Required).unwrap_err();
+    assert!(error.to_string().contains("changes more than can be copied"), "{error}");
+    assert!(copy(Consistency::Preferred).unwrap().unwrap().is_inconsistent);
+    disk.sh("cmp source/table copy/table");
 }
 
 #[test]
@@ -207,12 +372,12 @@ fn direct_write_that_ends_after_the_file_was_read_is_copied_as_root() {
     // Only a write over existing blocks lets the file be read meanwhile.
     disk.sh("mkdir staging; yes | head -c 4096 > source/data; ln source/data source/link; sync -f .");
     let source = disk.0.path().join("source");
-    let mut mirror = Mirror::new(&source, &disk.0.path().join("staging"), &|| Ok(())).unwrap();
+    let mut mirror = tracked(&source, || Ok(()));
     let finish_write = start_direct_write(&source.join("data"));
-    assert!(converge(&mut mirror, 3).unwrap());
+    assert!(converge(&mut mirror));
     finish_write();
     disk.sh("echo commit > source/log");
-    assert!(converge(&mut mirror, 3).unwrap());
+    assert!(converge(&mut mirror));
     disk.sh("diff -r source staging/data");
 }
 
@@ -291,21 +456,16 @@ fn copy_that_would_cause_evictions_does_not_start_as_root() {
 fn index_shows_the_changes_that_keep_size_and_modification_time_as_root() {
     let disk = Disk::new("ext4");
     let copy = || {
-        let target = ProvisionedVolume {
-            path: disk.0.path().join("copy"),
-            is_device: false,
-            size: 1 << 20,
-        };
-        walk::remove(&target.path).unwrap();
-        let source = disk.0.path().join("source");
-        let created = create(
-            &source,
-            &target,
+        disk.sh("rm -rf copy");
+        let requests = [disk.request("source", "copy")];
+        let mut created = create(
+            &requests,
             &DiskThresholds::default(),
-            &CancellationToken::new(),
+            Consistency::Required,
+            &this_process,
             || (),
         );
-        created.unwrap().unwrap()
+        created.remove(0).unwrap().unwrap().index
     };
     disk.sh("cd source; mkdir a b; echo 1 > a/v; echo 2 > b/v; echo 3 > v; touch -d 2020-01-01 a/v b/v v");
     for (change, expected) in [
