@@ -28,9 +28,11 @@ const API_SERVER: &str = "apiserver/admission/src/growth_tests.rs";
 const ROUTE: Coverage = Tests(&[(GATEWAY, "routes")]);
 const ROUTE_POLICY: Coverage = Tests(&[(GATEWAY, "listeners_and_policies")]);
 const API_SERVER_ONLY: Coverage = Tests(&[(API_SERVER, "growth_of_other_kinds_is_bounded")]);
+const LIMITED: Coverage = Reason("its schema limits every list and string of the spec");
 
 const COVERAGE: &[(&str, Coverage)] = &[
     ("backendtlspolicies", ROUTE_POLICY),
+    ("backupschedules", LIMITED),
     (
         "configmaps",
         Tests(&[
@@ -116,6 +118,8 @@ const COVERAGE: &[(&str, Coverage)] = &[
     ("tcproutes", ROUTE),
     ("tlsroutes", ROUTE),
     ("udproutes", ROUTE),
+    ("volumebackups", LIMITED),
+    ("volumerestores", LIMITED),
     ("volumesnapshots", Tests(&[(SNAPSHOTS, "snapshot_growth_is_bounded")])),
 ];
 

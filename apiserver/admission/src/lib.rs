@@ -55,7 +55,7 @@ pub(crate) mod testing;
 mod toleration_restriction;
 mod tolerations;
 mod topology_labels;
-mod volume_restores;
+mod volume_backups;
 pub mod webhook;
 
 pub use claim_status::ENFORCE_DRA_AUTHORIZATION;
@@ -250,7 +250,7 @@ impl AdmissionChain {
         ));
         plugins.push(("PodCertificateSigning", Box::new(certificates::PodCertificateSigning)));
         plugins.push(("KeelsonDefinitions", Box::new(own_definitions::OwnDefinitions)));
-        plugins.push(("VolumeRestoreSource", Box::new(volume_restores::VolumeRestoreSource)));
+        plugins.push(("VolumeBackupAccess", Box::new(volume_backups::VolumeBackupAccess)));
         let links = plugins.into_iter().map(|(name, plugin)| EnabledPlugin {
             plugin,
             clock: metrics.plugin(name),

@@ -198,3 +198,69 @@ async fn volume_task_is_named_after_its_node() {
         assert_eq!(code, expected, "{name}: {body}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_of_a_namespace_cannot_reach_other_backups() {
+    const BACKUPS: &str = "/apis/keelson.dev/v1/namespaces/default/volumebackups";
+    const RESTORES: &str = "/apis/keelson.dev/v1/namespaces/default/volumerestores";
+    let (server, admin) = TestApiServer::start().await;
+    let binding = json!({
+        "metadata": {"name": "owner"},
+        "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "User", "name": "bob"}],
+    });
+    admin
+        .create(
+            "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings",
+            binding,
+        )
+        .await;
+    let owner = server.client("bob");
+    eventually(&owner, BACKUPS).await;
+    eventually(&owner, RESTORES).await;
+    let object = |path: &str, name: &str, mut spec: serde_json::Value| {
+        let kind = if path == BACKUPS {
+            "VolumeBackup"
+        } else {
+            "VolumeRestore"
+        };
+        spec["claimName"] = "data".into();
+        json!({"apiVersion": "keelson.dev/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
+    };
+    let named = json!({"volumeBackupName": "a"});
+    let any = json!({"backup": {
+        "repository": "other/data/1", "id": "abcdef01", "time": "2026-01-01T00:00:00Z", "sizeBytes": 1,
+        "capacityBytes": 1, "volumeMode": "Filesystem", "storageClassName": "a", "accessModes": ["ReadWriteOnce"],
+    }});
+    for (path, name, spec) in [
+        (BACKUPS, "existing", json!({"existingID": "abcdef01"})),
+        (BACKUPS, "unthrottled", json!({"unthrottled": true})),
+        (RESTORES, "any", json!({"source": any})),
+        (RESTORES, "placed", json!({"source": named, "nodeName": "n1"})),
+    ] {
+        for (client, expected) in [(&owner, StatusCode::FORBIDDEN), (&admin, StatusCode::CREATED)] {
+            let (code, body) = client.create(path, object(path, name, spec.clone())).await;
+            assert_eq!(code, expected, "{name}: {body}");
+        }
+    }
+    for (path, spec) in [(BACKUPS, json!({})), (RESTORES, json!({"source": named}))] {
+        let mut forged = object(path, "own", spec);
+        forged["status"] = any.clone();
+        let (code, body) = owner.create(path, forged).await;
+        assert_eq!(code, StatusCode::CREATED, "{body}");
+        assert!(body["status"]["backup"].is_null(), "{body}");
+        let status = format!("{path}/own/status");
+        for (client, expected) in [(&owner, StatusCode::FORBIDDEN), (&admin, StatusCode::OK)] {
+            let patch = json!({"status": any});
+            let (code, body) = super::custom::patch(client, &status, "application/merge-patch+json", patch).await;
+            assert_eq!(code, expected, "{body}");
+        }
+    }
+    // Two are unfinished already.
+    for number in 3..=101 {
+        let (code, body) = owner
+            .create(BACKUPS, object(BACKUPS, &format!("b{number}"), json!({})))
+            .await;
+        assert_eq!(code == StatusCode::CREATED, number <= 100, "{number}: {body}");
+    }
+}

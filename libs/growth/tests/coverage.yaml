@@ -2,6 +2,9 @@
 kinds:
   events: Daemons plan nothing from them.
   localsubjectaccessreviews: They are not stored.
+  backupschedules: Its schema limits every list and string.
+  volumebackups: Its schema limits every string, and its spec has no list.
+  volumerestores: Its schema limits every list and string.
   volumesnapshots: Its spec has only three names, which the growth test of its controller reaches.
   pods: {apiVersion: v1, kind: Pod, spec: &pod {containers: &containers [{name: c, image: i}]}}
   configmaps: {apiVersion: v1, kind: ConfigMap}
@@ -114,6 +117,7 @@ annotations:
   - keelson.dev/backup-policy
   - keelson.dev/backup-request
   - keelson.dev/backup-status
+  - keelson.dev/backup-throttle
   - keelson.dev/backup-verification
   - keelson.dev/bundle-version
   - keelson.dev/command

@@ -8,6 +8,11 @@ use serde_json::Value;
 use crate::definition::Definition;
 use crate::{Conditions, is_default};
 
+/// The condition of a schedule that is in effect.
+pub const READY: &str = "Ready";
+/// Reason of `Ready`: the spec must be corrected.
+pub const INVALID: &str = "Invalid";
+
 pub(crate) fn definition() -> Value {
     let definition = Definition {
         description: "BackupSchedule sets the backup times and the retention of the local volumes of its namespace, or \
@@ -42,7 +47,8 @@ pub struct BackupScheduleSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 1000), inner(length(min = 1, max = 253)), extend("x-kubernetes-list-type" = "set"))]
     pub claim_names: Vec<String>,
-    /// The backup times, as in a CronJob. The default is the cluster's.
+    /// The backup times, as in a CronJob, at least 15 minutes apart unless the cluster's interval is shorter. The default
+    /// is those of another schedule, or else the cluster's.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(min = 1, max = 256))]
     pub schedule: Option<String>,

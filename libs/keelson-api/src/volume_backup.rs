@@ -17,9 +17,12 @@ pub(crate) fn definition() -> Value {
         columns: &[
             ("Claim", "string", ".spec.claimName"),
             ("Phase", "string", ".status.phase"),
+            ("Taken", "date", ".status.backup.time"),
             ("Bytes", "integer", ".status.backup.sizeBytes"),
+            ("Inconsistent", "boolean", ".status.backup.inconsistent"),
         ],
         wide_columns: &[
+            ("Group", "string", ".status.backup.group.id"),
             ("Node", "string", ".status.nodeName"),
             ("Message", "string", ".status.message"),
         ],
@@ -53,9 +56,13 @@ impl VolumeOperation for VolumeBackupSpec {
     fn summary_mut(status: &mut VolumeBackupStatus) -> &mut Summary {
         &mut status.summary
     }
+
+    fn is_request(&self) -> bool {
+        self.existing_id.is_none()
+    }
 }
 
-/// What to back up. Only `keep` and `ttlSecondsAfterFinished` can be changed.
+/// What to back up. Only `keep`, `unthrottled` and `ttlSecondsAfterFinished` can be changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
@@ -75,6 +82,10 @@ pub struct VolumeBackupSpec {
     /// deleted. The condition `Kept` confirms it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<bool>,
+    /// Exempts the backup from its volume's limit of 20 requested backups in a row, and then one every 15 minutes. It
+    /// requires the permission to get the Secret `kube-system/keelson-volume-backups`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unthrottled: bool,
     /// Deletes the object, but not the backup, this long after it has ended. Leave it unset for an object that is
     /// applied from Git, which would be created and carried out again.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -20,6 +20,16 @@ pub trait VolumeOperation: CustomKind<Status: PartialEq> {
     fn ttl_seconds_after_finished(&self) -> Option<i32>;
     fn summary(status: &Self::Status) -> &Summary;
     fn summary_mut(status: &mut Self::Status) -> &mut Summary;
+
+    /// False if the object only describes something, so that kube-controller-manager leaves it alone.
+    fn is_request(&self) -> bool {
+        true
+    }
+
+    /// Shared by the objects of a namespace that are carried out together.
+    fn group_name(&self) -> Option<&str> {
+        None
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -21,7 +21,10 @@ pub(crate) fn definition() -> Value {
             ("Node", "string", ".status.nodeName"),
             ("Phase", "string", ".status.phase"),
         ],
-        wide_columns: &[("Message", "string", ".status.message")],
+        wide_columns: &[
+            ("Inconsistent", "boolean", ".status.backup.inconsistent"),
+            ("Message", "string", ".status.message"),
+        ],
         selectable_fields: &[".spec.claimName", ".status.phase", ".status.nodeName"],
     };
     definition.build::<VolumeRestoreSpec>()
@@ -52,6 +55,10 @@ impl VolumeOperation for VolumeRestoreSpec {
     fn summary_mut(status: &mut VolumeRestoreStatus) -> &mut Summary {
         &mut status.summary
     }
+
+    fn group_name(&self) -> Option<&str> {
+        self.group.as_ref().map(|group| group.name.as_str())
+    }
 }
 
 /// What to restore, and where. Only `cancel` and `ttlSecondsAfterFinished` can be changed.
@@ -60,6 +67,10 @@ impl VolumeOperation for VolumeRestoreSpec {
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "self.claimName == oldSelf.claimName", "message": "claimName is immutable"},
     {"rule": "self.source == oldSelf.source", "message": "source is immutable"},
+    {
+        "rule": "has(self.group) == has(oldSelf.group) && (!has(self.group) || self.group == oldSelf.group)",
+        "message": "group is immutable",
+    },
     {
         "rule": "has(self.nodeName) == has(oldSelf.nodeName) && (!has(self.nodeName) || self.nodeName == oldSelf.nodeName)",
         "message": "nodeName is immutable",
@@ -81,11 +92,16 @@ pub struct VolumeRestoreSpec {
     /// The backup.
     pub source: RestoreSource,
     /// The node for the data. The default is the node of the claim's volume, or for a new claim that of the volume that
-    /// was backed up. The claim's pods on other nodes are deleted, by force if their node is not Ready, so make sure
-    /// that such a node is powered off.
+    /// was backed up, or else one where its pods can run. The claim's pods on other nodes are deleted, by force if their
+    /// node is not Ready, so make sure that such a node is powered off. It requires the permission to get the Secret
+    /// `kube-system/keelson-volume-backups`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(min = 1, max = 253))]
     pub node_name: Option<String>,
+    /// Restores several claims together, with one VolumeRestore for each. None starts unless all can, new claims go to
+    /// one node, and a pod starts only when all its claims have their data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub group: Option<RestoreGroup>,
     /// Allows the restore into a claim that exists. Its pods are deleted, regardless of disruption budgets.
     #[serde(default, skip_serializing_if = "is_default")]
     pub overwrite: Option<Overwrite>,
@@ -97,6 +113,17 @@ pub struct VolumeRestoreSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub ttl_seconds_after_finished: Option<i32>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct RestoreGroup {
+    /// The same in all VolumeRestores of the group, and in no earlier one of the namespace.
+    #[schemars(length(min = 1, max = 63))]
+    pub name: String,
+    /// The number of those VolumeRestores.
+    #[schemars(range(min = 2, max = 100))]
+    pub size: u32,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
