@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 pub use keelson_api::names::RESTORE_ORIGIN_ANNOTATION as ORIGIN_ANNOTATION;
 use keelson_api::names::{RESTORE_ANNOTATION, RESTORE_STATUS_ANNOTATION};
+use keelson_api::volume_backup::StoredBackup;
 use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
@@ -66,6 +67,18 @@ impl JsonAnnotation for RestoreStatus {
 }
 
 impl RestoreRequest {
+    pub fn new(id: String, backup: &StoredBackup, existing_data: ExistingData) -> Self {
+        Self {
+            id,
+            repository: backup.repository.clone(),
+            location: backup.location_name.clone(),
+            snapshot: backup.id.clone(),
+            taken_at: backup.time.0,
+            bytes: backup.size_bytes,
+            existing_data,
+        }
+    }
+
     pub fn is_completed_by(&self, status: Option<&RestoreStatus>) -> bool {
         status.is_some_and(|status| status.id == self.id && status.is_complete)
     }

@@ -3,4 +3,5 @@
 //! kube-controller-manager acts on the result. The `keelson` command shows it beforehand, so the two must agree.
 
 pub mod moves;
+pub mod placement;
 pub mod restore;

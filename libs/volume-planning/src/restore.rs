@@ -53,6 +53,21 @@ pub fn check_class<'a>(class: Option<&'a StorageClass>, backup: &StoredBackup) -
     })
 }
 
+/// What to know before a restore of the backup, together with `restored - 1` others of its group.
+pub fn caveats(backup: &StoredBackup, restored: usize) -> Vec<String> {
+    let mut lines = Vec::new();
+    if backup.inconsistent {
+        lines.push("the backup is inconsistent: its files were copied while they changed".to_owned());
+    }
+    if let Some(group) = backup.group.as_ref().filter(|group| restored < group.size as usize) {
+        lines.push(format!(
+            "{} claims were backed up together, but this restores only {restored} of them, so their data may not match",
+            group.size
+        ));
+    }
+    lines
+}
+
 pub fn quantity(bytes: u64) -> String {
     let units = [(40, "Ti"), (30, "Gi"), (20, "Mi"), (10, "Ki")];
     match units.into_iter().find(|(shift, _)| bytes.is_multiple_of(1 << shift)) {
@@ -146,6 +161,23 @@ mod tests {
                 "a",
                 ExistingData::DeleteIfUnchangedSince(Timestamp::MAX)
             ));
+        }
+    }
+
+    #[test]
+    fn inconsistent_backup_and_partial_group_have_caveats() {
+        for (inconsistent, size, restored, expected) in [
+            (false, None, 1, 0),
+            (true, None, 1, 1),
+            (false, Some(2), 1, 1),
+            (false, Some(2), 2, 0),
+        ] {
+            let backup = StoredBackup {
+                inconsistent,
+                group: size.map(|size| keelson_api::volume_backup::BackupGroup { id: "a".into(), size }),
+                ..StoredBackup::default()
+            };
+            assert_eq!(caveats(&backup, restored).len(), expected, "{backup:?}");
         }
     }
 

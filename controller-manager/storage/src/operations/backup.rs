@@ -5,6 +5,7 @@ use std::sync::Arc;
 use api::core::v1::{Node, PersistentVolume};
 use api::{Object as _, ObjectKey};
 use client::{Client, TypedObject};
+use jiff::{SignedDuration, Timestamp};
 use keelson_api::names::{BACKUP_REQUEST_ANNOTATION, RESTORES_VOLUMES_ANNOTATION};
 use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec, VolumeBackupStatus, VolumeMode};
 use keelson_api::volume_operation::NODE_ERROR;
@@ -21,6 +22,13 @@ use kube_controller_manager_shared::indexes::node_of;
 use kube_controller_manager_shared::nodes::is_ready;
 use kube_controller_manager_shared::setup::Caches;
 
+/// Annotation on a PersistentVolume: the time until which its requested backups have used up their rate limit. A tenant
+/// can delete its VolumeBackups, so those cannot be counted instead.
+const THROTTLE_ANNOTATION: &str = "keelson.dev/backup-throttle";
+const REQUEST_COST: SignedDuration = SignedDuration::from_mins(15);
+/// Allows 20 requests in a row.
+const MAX_DEBT: SignedDuration = SignedDuration::from_mins(19 * 15);
+
 type VolumeBackup = TypedObject<VolumeBackupSpec>;
 
 impl Operation for VolumeBackupSpec {
@@ -34,7 +42,13 @@ impl Operation for VolumeBackupSpec {
         let volume = bound_volume(&caches.persistent_volume_claims, &caches.persistent_volumes, &claim);
         let node = volume.as_deref().and_then(node_of);
         let node = node.and_then(|name| caches.nodes.get(&ObjectKey::new("", name)));
-        Ok(plan(object, related, volume.as_deref(), node.as_deref()))
+        Ok(plan(
+            object,
+            related,
+            volume.as_deref(),
+            node.as_deref(),
+            Timestamp::now(),
+        ))
     }
 
     fn volume_names(status: &VolumeBackupStatus) -> Vec<&str> {
@@ -48,6 +62,7 @@ fn plan(
     related: &[Arc<VolumeBackup>],
     volume: Option<&PersistentVolume>,
     node: Option<&Node>,
+    now: Timestamp,
 ) -> Plan<VolumeBackupStatus> {
     let mut status = object.status.clone();
     let mut changes = Vec::new();
@@ -76,19 +91,38 @@ fn plan(
         };
         let is_busy = requested.is_some() && (requested != report.request.as_ref() || related.iter().any(is_awaited));
         let running = State::Running("BackingUp", format!("backing up on {node_name}"), report.progress);
+        let debt = debt(volume, now);
         if requested == Some(&id) {
             running
         } else if is_busy {
             State::Running("Queued", "waiting for another backup of the claim".into(), None)
+        } else if debt > MAX_DEBT && !object.spec.unthrottled {
+            let message = "the claim has had many backups in a row, so this one waits for up to 15 minutes";
+            State::Running("Throttled", message.into(), None)
         } else {
             let mut volume = volume.clone();
             let annotations = volume.metadata.annotations.get_or_insert_default();
             annotations.insert(BACKUP_REQUEST_ANNOTATION.to_owned(), id);
+            if !object.spec.unthrottled {
+                annotations.insert(
+                    THROTTLE_ANNOTATION.to_owned(),
+                    format!("{:.0}", now + debt + REQUEST_COST),
+                );
+            }
             changes.push(Change::UpdateVolume(Box::new(volume)));
             running
         }
     };
     Plan { changes, state, status }
+}
+
+/// A time that is further ahead than the limit allows, as after a change of the clock, counts for nothing.
+fn debt(volume: &PersistentVolume, now: Timestamp) -> SignedDuration {
+    let until = volume.annotations().get(THROTTLE_ANNOTATION);
+    let until = until.and_then(|text| text.parse::<Timestamp>().ok());
+    let debt = until.map(|until| until.duration_since(now));
+    debt.filter(|debt| debt.is_positive() && *debt <= MAX_DEBT * 2)
+        .unwrap_or(SignedDuration::ZERO)
 }
 
 fn refusal(claim: &ObjectKey, volume: &PersistentVolume, node_name: &str, node: Option<&Node>) -> Option<State> {
@@ -123,11 +157,23 @@ fn stored_backup(volume: &PersistentVolume, report: &BackupStatus) -> Option<Sto
         volume_mode: VolumeMode::new(copy::volume_mode(volume) == "Block"),
         storage_class_name: spec.storage_class_name.clone().unwrap_or_default(),
         access_modes: spec.access_modes.clone()?,
+        location_name: None,
+        node_name: node_of(volume).map(String::from),
+        // The node wrote it.
+        group: backup
+            .group
+            .clone()
+            .filter(|group| Snapshot::is_id(&group.id) && i32::try_from(group.size).is_ok()),
+        inconsistent: backup.is_inconsistent,
     })
 }
 
 fn result(claim: &ObjectKey, report: &BackupStatus, backup: Option<&StoredBackup>) -> State {
     match backup {
+        Some(backup) if backup.inconsistent => State::Succeeded(format!(
+            "backup {:.8} is complete, but inconsistent: its files were copied while they changed",
+            backup.id
+        )),
         Some(backup) => State::Succeeded(format!("backup {:.8} is complete", backup.id)),
         None if report.has_no_data => State::Failed(
             "NoData",
@@ -150,6 +196,10 @@ mod tests {
     use super::*;
 
     const OTHER: &str = "ffff";
+
+    fn now() -> Timestamp {
+        TIME.parse().unwrap()
+    }
 
     fn with_policy(annotations: &Value) -> PersistentVolume {
         let policy = json!({"backup-policy": {"intervalSeconds": 60, "since": TIME}});
@@ -180,7 +230,13 @@ mod tests {
             (json!({"restore": restore}), "BeingRestored", false),
         ] {
             let volume = with_policy(&annotations);
-            let plan = plan(&object(&json!({})), &[], Some(&volume), Some(&node("n1", &json!({}))));
+            let plan = plan(
+                &object(&json!({})),
+                &[],
+                Some(&volume),
+                Some(&node("n1", &json!({}))),
+                now(),
+            );
             assert_eq!(plan.state.reason(), reason, "{annotations}");
             assert_eq!(plan.changes.len(), usize::from(is_requested), "{annotations}");
             assert!(!format!("{:?}", plan.state).contains("secret"));
@@ -197,8 +253,54 @@ mod tests {
                 &json!({"metadata": {"uid": OTHER}, "status": {"phase": phase}}),
             ))];
             let node = node("n1", &json!({}));
-            let plan = plan(&object(&json!({})), &related, Some(&volume), Some(&node));
+            let plan = plan(&object(&json!({})), &related, Some(&volume), Some(&node), now());
             assert_eq!(plan.state.reason(), reason);
+        }
+    }
+
+    #[test]
+    fn requests_in_a_row_are_throttled() {
+        let node = node("n1", &json!({}));
+        let mut volume = with_policy(&json!({}));
+        let mut request = |unthrottled: bool, minutes: i64| {
+            let object = object(&json!({"spec": {"unthrottled": unthrottled}}));
+            let time = now() + SignedDuration::from_mins(minutes);
+            let mut plan = plan(&object, &[], Some(&volume), Some(&node), time);
+            if let Some(Change::UpdateVolume(updated)) = plan.changes.pop() {
+                volume = *updated;
+                volume
+                    .metadata
+                    .annotations
+                    .as_mut()
+                    .unwrap()
+                    .remove(BACKUP_REQUEST_ANNOTATION);
+            }
+            plan.state.reason()
+        };
+        for _ in 0..20 {
+            assert_eq!(request(false, 0), "BackingUp");
+        }
+        for (unthrottled, minutes, reason) in [
+            (false, 14, "Throttled"),
+            (true, 14, "BackingUp"),
+            (false, 15, "BackingUp"),
+            (false, 15, "Throttled"),
+        ] {
+            assert_eq!(request(unthrottled, minutes), reason, "{minutes}");
+        }
+    }
+
+    #[test]
+    fn result_has_the_node_the_group_and_the_inconsistency() {
+        for (group, is_valid) in [(ID, true), ("forged text", false)] {
+            let good = json!({
+                "time": TIME, "snapshot": "abcdef01", "bytes": 5, "repository": "", "lastFullRead": TIME,
+                "group": {"id": group, "size": 2}, "isInconsistent": true,
+            });
+            let report = serde_json::from_value(json!({"lastGood": good})).unwrap();
+            let backup = stored_backup(&with_policy(&json!({})), &report).unwrap();
+            assert_eq!(backup.node_name.as_deref(), Some("n1"));
+            assert_eq!((backup.group.is_some(), backup.inconsistent), (is_valid, true));
         }
     }
 
@@ -207,7 +309,7 @@ mod tests {
         let volume = with_policy(&json!({}));
         for (started_with, reason) in [("pvc-1", "NodeNotReady"), ("pvc-deleted", "NoLocalVolume")] {
             let object = object(&json!({"status": {"volumeName": started_with}}));
-            assert_eq!(plan(&object, &[], Some(&volume), None).state.reason(), reason);
+            assert_eq!(plan(&object, &[], Some(&volume), None, now()).state.reason(), reason);
         }
     }
 }

@@ -31,12 +31,14 @@ use state::State;
 
 /// These objects are rare, so their nodes and pods are polled instead of watched.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The index of objects by their claim.
+/// The index of requests by their claim.
 const CLAIM: &str = "claim";
+const GROUP: &str = "group";
 const REQUEST_ID_LENGTH: usize = 16;
 
 pub(crate) trait Operation: VolumeOperation {
-    /// Gathers what the kind's pure plan needs, and calls it. `related` are the kind's objects for the same claim.
+    /// Gathers what the kind's pure plan needs, and calls it. `related` are the kind's objects for the same claim
+    /// or group.
     fn plan(
         object: &TypedObject<Self>,
         related: &[Arc<TypedObject<Self>>],
@@ -72,7 +74,12 @@ enum Change {
 pub(crate) fn start<K: Operation>(setup: &mut ControllerSetup, name: &'static str, component: &str) {
     let queue = setup.queue::<ObjectKey>(name);
     let informer = setup.client.custom::<K>().informer(&ListParams::default());
-    let mut objects = SharedInformer::from(informer.index(CLAIM, |object| vec![claim_key(object).to_string()]));
+    let informer = informer
+        .index(CLAIM, |object| {
+            Vec::from_iter(object.spec.is_request().then(|| claim_key(object).to_string()))
+        })
+        .index(GROUP, |object| Vec::from_iter(group_key(object)));
+    let mut objects = SharedInformer::from(informer);
     let waking = queue.clone();
     objects.on_event(move |event| waking.add_urgent(event.object().key()));
     let waking = queue.clone();
@@ -115,6 +122,10 @@ fn claim_key<K: VolumeOperation>(object: &TypedObject<K>) -> ObjectKey {
     ObjectKey::new(object.key().namespace, object.spec.claim_name())
 }
 
+fn group_key<K: VolumeOperation>(object: &TypedObject<K>) -> Option<String> {
+    Some(format!("{}/{}", object.key().namespace, object.spec.group_name()?))
+}
+
 fn request_id<K: VolumeOperation>(object: &TypedObject<K>) -> String {
     let uid = object.metadata.uid.as_deref().unwrap_or_default();
     let digits = uid.chars().filter(char::is_ascii_hexdigit);
@@ -135,7 +146,7 @@ struct OperationController<K: Operation> {
 
 impl<K: Operation> OperationController<K> {
     async fn reconcile(&self, key: &ObjectKey) -> Result<Action, Error> {
-        let Some(object) = self.objects.get(key) else {
+        let Some(object) = self.objects.get(key).filter(|object| object.spec.is_request()) else {
             return Ok(Action::Done);
         };
         if let Some(fault) = &object.fault {
@@ -152,7 +163,11 @@ impl<K: Operation> OperationController<K> {
 
     async fn advance(&self, object: &TypedObject<K>) -> client::Result<()> {
         let versions = self.cached_versions(object);
-        let related = self.objects.by_index(CLAIM, &claim_key(object).to_string());
+        let mut related = self.objects.by_index(CLAIM, &claim_key(object).to_string());
+        if let Some(group) = group_key(object) {
+            let members = self.objects.by_index(GROUP, &group).into_iter();
+            related.extend(members.filter(|member| member.spec.claim_name() != object.spec.claim_name()));
+        }
         let plan = K::plan(object, &related, &self.caches, &self.client).await?;
         let is_decisive = !plan.changes.is_empty() || plan.state.is_final();
         if is_decisive && !self.is_current(object, versions).await? {

@@ -42,7 +42,7 @@ pub(crate) fn volume(
         .is_some_and(|spec| spec.data_source.is_some() || spec.data_source_ref.is_some())
     {
         return Err(
-            "the source is not a PersistentVolumeClaim or VolumeSnapshot: remove dataSource, or install its populator"
+            "the source is not a PersistentVolumeClaim, VolumeSnapshot or VolumeBackup: remove dataSource, or install its populator"
                 .into(),
         );
     }

@@ -6,6 +6,7 @@
 
 mod claim;
 pub(crate) mod copy;
+pub(crate) mod from_backup;
 pub(crate) mod local_provisioner;
 mod nfs_deletion;
 mod nfs_provisioner;
@@ -15,7 +16,7 @@ mod volume;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeStatus, Pod};
+use api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeStatus, Pod};
 use api::storage::v1::StorageClass;
 use api::{Object, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType};
@@ -33,6 +34,7 @@ use super::local_snapshot;
 use super::storage_protection::claims_of;
 use crate::storage_metrics::StorageCounters;
 use crate::storage_metrics::{plugin_name, provisioner_plugin_name};
+use crate::volume_backup::source;
 use kube_controller_manager_shared::cached_pod::CachedPod;
 use kube_controller_manager_shared::indexes::node_of;
 use kube_controller_manager_shared::pods;
@@ -121,6 +123,7 @@ pub fn start(setup: &mut ControllerSetup, counters: &StorageCounters) {
             claims: caches.persistent_volume_claims,
             volumes: caches.persistent_volumes,
             classes: caches.storage_classes,
+            namespaces: caches.namespaces,
             nodes: caches.nodes,
             pods: caches.pods,
         });
@@ -180,6 +183,7 @@ struct ClaimController {
     claims: Cache<PersistentVolumeClaim>,
     volumes: Cache<PersistentVolume>,
     classes: Cache<StorageClass>,
+    namespaces: Cache<Namespace>,
     nodes: Cache<Node>,
     pods: Cache<CachedPod>,
 }
@@ -214,7 +218,7 @@ impl ClaimController {
             (ClaimAction::Ask(provisioner), _) => self.request_external_provisioning(&claim, &provisioner).await?,
             (ClaimAction::Provision, Some(class)) => match DataSource::of(&claim) {
                 Some(source) => return self.provision_copy(&claim, class, source).await,
-                None => self.provision(&claim, class).await?,
+                None => return self.provision(&claim, class).await,
             },
             (ClaimAction::ProvisionNfs, Some(class)) => return self.provision_nfs(&claim, class).await,
             (ClaimAction::Provision | ClaimAction::ProvisionNfs, None) => {}
@@ -372,7 +376,7 @@ impl ClaimController {
     }
 
     /// Creates a volume on the selected node. Its event requeues the PVC, which is then bound.
-    async fn provision(&self, claim: &PersistentVolumeClaim, class: &StorageClass) -> Result<(), Error> {
+    async fn provision(&self, claim: &PersistentVolumeClaim, class: &StorageClass) -> Result<Action, Error> {
         let chosen = claim.annotations().get(SELECTED_NODE);
         let node = chosen.and_then(|name| self.nodes.get(&ObjectKey::new("", name.as_str())));
         let refused = |message: String| self.report_provisioning_failure(claim, message);
@@ -382,7 +386,7 @@ impl ClaimController {
                     "StorageClass {} provisions node-local directories: volumeBindingMode must be WaitForFirstConsumer so that the scheduler selects a node",
                     class.name()
                 ));
-                return Ok(());
+                return Ok(Action::Done);
             }
             // The node is gone, so let the scheduler choose again.
             let mut written = claim.clone();
@@ -392,16 +396,25 @@ impl ClaimController {
                 .get_or_insert_default()
                 .remove(SELECTED_NODE);
             self.write(&written, "clear the selected node of").await?;
-            return Ok(());
+            return Ok(Action::Done);
         };
-        let volume = match local_provisioner::volume(claim, class, &node) {
-            Ok(volume) => volume,
+        let (volume, retry) = match from_backup::backup_name(claim) {
+            Some(name) => {
+                let key = ObjectKey::new(claim.namespace(), name);
+                let backup = source::read(&self.client, &self.namespaces, &key).await;
+                let backup = backup.map_err(Error::client(format!("read the VolumeBackup {key}")))?;
+                let volume = backup.and_then(|backup| from_backup::volume(claim, class, &node, &backup));
+                (volume, Action::RequeueAfter(DATA_SOURCE_RETRY_INTERVAL))
+            }
+            None => (local_provisioner::volume(claim, class, &node), Action::Done),
+        };
+        match volume {
+            Ok(volume) => self.create_volume(claim, &volume).await.map(|()| Action::Done),
             Err(why) => {
                 refused(why);
-                return Ok(());
+                Ok(retry)
             }
-        };
-        self.create_volume(claim, &volume).await
+        }
     }
 
     async fn provision_nfs(&self, claim: &PersistentVolumeClaim, class: &StorageClass) -> Result<Action, Error> {

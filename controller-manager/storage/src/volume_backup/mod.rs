@@ -1,18 +1,22 @@
 //! Decides which local volumes are backed up, and gives each node the passwords of its own volumes' repositories.
-//! Reports their problems on the claims.
+//! Reports their problems on the claims, and writes the status of BackupSchedules.
 
 pub(crate) mod plan;
+mod schedule;
+pub(crate) mod source;
 mod warnings;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use api::core::v1::{PersistentVolume, Secret};
 use api::meta::ObjectMeta;
 use api::{ByteString, Object, ObjectKey};
-use client::{Client, DeleteParams, Event, EventRecorder, EventType};
+use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType, ListParams};
 use controller::{Action, Error, Queue};
 use jiff::Timestamp;
+use keelson_api::backup_schedule::{BackupScheduleSpec, READY};
 use keelson_api::volume_backup::VolumeBackupSpec;
 use keelson_api::volume_restore::VolumeRestoreSpec;
 use local_volumes::JsonAnnotation as _;
@@ -23,13 +27,17 @@ use parking_lot::Mutex;
 use volume_backup::secrets::{self, NodeCredentials};
 
 use crate::operations;
+use crate::persistent_volume::bound_volume;
 use crate::volume_metrics::first_use;
 use kube_controller_manager_shared::indexes::node_of;
-use kube_controller_manager_shared::setup::{Caches, ControllerSetup, LazyCache, NODE};
-use plan::{ClusterSettings, ObservedVolume};
+use kube_controller_manager_shared::setup::{Caches, ControllerSetup, LazyCache, NAMESPACE, NODE, SharedInformer};
+use plan::{ClusterSettings, Location, ObservedVolume};
+use schedule::{BackupSchedule, Timetable};
 use warnings::RecordedWarnings;
 
 const COMPONENT: &str = "volume-backup-controller";
+/// How often the claims of a BackupSchedule are counted.
+const SCHEDULE_STATUS_INTERVAL: Duration = Duration::from_secs(30);
 
 pub fn start(setup: &mut ControllerSetup) {
     operations::start::<VolumeBackupSpec>(setup, "volume_backup_objects", COMPONENT);
@@ -59,6 +67,21 @@ pub fn start(setup: &mut ControllerSetup) {
             None => on_settings(),
         }
     });
+    let schedule_queue = setup.queue::<ObjectKey>("backup_schedules");
+    let informer = setup
+        .client
+        .custom::<BackupScheduleSpec>()
+        .informer(&ListParams::default());
+    let mut schedules = SharedInformer::from(informer.index(NAMESPACE, |schedule| vec![schedule.key().namespace]));
+    let waking = schedule_queue.clone();
+    let on_schedule = enqueue_all.clone();
+    schedules.on_event(move |event| {
+        let object = event.object();
+        if !matches!(event, Event::Updated { old, .. } if old.spec == object.spec && old.metadata.uid == object.metadata.uid) {
+            waking.add_urgent(object.key());
+            on_schedule();
+        }
+    });
     let on_namespace = enqueue_all.clone();
     setup.informers.namespaces.on_event(move |event| {
         if changes_opt_out(event) {
@@ -73,17 +96,34 @@ pub fn start(setup: &mut ControllerSetup) {
 
     let client = setup.client.clone();
     let events = setup.events(COMPONENT);
-    setup.run("volume_backup", queue, 1, move |caches| {
+    let shutdown = setup.shutdown.clone();
+    setup.task(move |caches| async move {
+        let schedules = schedules.start(&shutdown);
+        // Without them, the policies would change back and forth.
+        if shutdown.run_until(schedules.synced()).await.is_none() {
+            return;
+        }
         let controller = Arc::new(VolumeBackupController {
             client,
             caches,
             events,
             recorded: Mutex::default(),
+            schedules,
+            timetable: Timetable::default(),
         });
-        move |key: ObjectKey| {
+        let reporter = controller.clone();
+        let report = move |key: ObjectKey| {
+            let reporter = reporter.clone();
+            async move { reporter.report_schedule(&key).await }
+        };
+        let reconcile = move |key: ObjectKey| {
             let controller = controller.clone();
             async move { controller.reconcile(&key.name).await }
-        }
+        };
+        tokio::join!(
+            controller::run("volume_backup", queue, 1, reconcile, shutdown.token()),
+            controller::run("backup_schedules", schedule_queue, 1, report, shutdown.token()),
+        );
     });
 }
 
@@ -106,12 +146,14 @@ struct VolumeBackupController {
     caches: Caches,
     events: EventRecorder,
     recorded: Mutex<RecordedWarnings>,
+    schedules: Cache<BackupSchedule>,
+    timetable: Timetable,
 }
 
 impl VolumeBackupController {
     async fn reconcile(&self, node: &str) -> Result<Action, Error> {
         let volumes = self.caches.persistent_volumes.by_index(NODE, node);
-        let observed = Vec::from_iter(volumes.into_iter().map(|volume| self.observe(volume)));
+        let mut observed = Vec::from_iter(volumes.into_iter().map(|volume| self.observe(volume)));
         self.warn_owners(&observed);
         // A warning must be repeated, and a backup becomes overdue without any change.
         let action = if observed.is_empty() {
@@ -120,7 +162,14 @@ impl VolumeBackupController {
             Action::RequeueAfter(warnings::REPEAT_INTERVAL)
         };
         let has_node = self.caches.nodes.get(&ObjectKey::new("", node)).is_some();
-        let plan = plan::plan(self.settings()?.as_ref(), has_node, observed, Timestamp::now());
+        let cluster = self.settings()?;
+        for volume in &mut observed {
+            if let Some((cluster, claim)) = cluster.as_ref().zip(volume.claim.as_deref()) {
+                let schedules = self.schedules.by_index(NAMESPACE, claim.namespace());
+                volume.times = self.timetable.of_claim(claim.name(), &schedules, &cluster.settings);
+            }
+        }
+        let plan = plan::plan(cluster.as_ref(), has_node, observed, Timestamp::now());
         // First, so that a kubelet that sees a policy finds its password.
         self.write_credentials(node, plan.credentials).await?;
         for (volume, policy) in plan.policy_changes {
@@ -142,6 +191,48 @@ impl VolumeBackupController {
             updated.map_err(Error::client(format!("end the restore of {}", volume.name())))?;
         }
         Ok(action)
+    }
+
+    async fn report_schedule(&self, key: &ObjectKey) -> Result<Action, Error> {
+        let Some(schedule) = self.schedules.get(key) else {
+            return Ok(Action::Done);
+        };
+        if let Some(fault) = &schedule.fault {
+            return Err(Error::Object(format!("cannot read the BackupSchedule {key}: {fault}")));
+        }
+        let claims = &self.caches.persistent_volume_claims;
+        let mut covered = claims.by_index(NAMESPACE, &key.namespace);
+        covered.retain(|claim| {
+            let volume = bound_volume(claims, &self.caches.persistent_volumes, &claim.key());
+            schedule.spec.covers(claim.name())
+                && volume.is_some_and(|it| it.annotations().contains_key(BackupPolicy::KEY))
+        });
+        let settings = self.settings()?.map(|cluster| cluster.settings);
+        let status = self
+            .timetable
+            .status(&schedule, settings.as_ref(), covered.len(), Timestamp::now());
+        if status != schedule.status {
+            let updated = self
+                .client
+                .custom::<BackupScheduleSpec>()
+                .update_status(&schedule, &status)
+                .await;
+            updated.map_err(Error::client(format!("write the status of the BackupSchedule {key}")))?;
+        }
+        if let Some(ready) = status
+            .conditions
+            .get(READY)
+            .filter(|_| status.conditions != schedule.status.conditions)
+        {
+            let kind = if status.conditions.is_true(READY) {
+                EventType::Normal
+            } else {
+                EventType::Warning
+            };
+            self.events
+                .event_about(schedule.reference(), kind, &ready.reason, &*ready.message);
+        }
+        Ok(Action::RequeueAfter(SCHEDULE_STATUS_INTERVAL))
     }
 
     fn warn_owners(&self, volumes: &[ObservedVolume]) {
@@ -175,6 +266,7 @@ impl VolumeBackupController {
             volume,
             claim,
             namespace,
+            times: None,
         }
     }
 
@@ -200,7 +292,26 @@ impl VolumeBackupController {
                 secret.key()
             ))
         })?;
-        Ok(Some(ClusterSettings { settings, master_key }))
+        Ok(Some(ClusterSettings {
+            settings,
+            master_key,
+            locations: self.locations(),
+        }))
+    }
+
+    /// Leaves out a malformed one. The node then reports that its restore has no credentials.
+    fn locations(&self) -> BTreeMap<String, Location> {
+        let location = |secret: &Arc<Secret>| {
+            let name = secret.name().strip_prefix(secrets::LOCATION_SECRET_PREFIX)?;
+            let data = secret.data.as_ref()?;
+            let location = Location {
+                destination: serde_json::from_slice(&data.get(secrets::DESTINATION_KEY)?.0).ok()?,
+                master_key: String::from_utf8(data.get(secrets::MASTER_KEY)?.0.clone()).ok()?,
+            };
+            Some((name.to_owned(), location))
+        };
+        let all = self.caches.volume_backup_secrets.list();
+        all.iter().filter_map(location).collect()
     }
 
     async fn write_credentials(&self, node: &str, credentials: Option<NodeCredentials>) -> Result<(), Error> {

@@ -9,17 +9,27 @@ use jiff::Timestamp;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::BackupPolicy;
 use local_volumes::restore::RestoreRequest;
-use volume_backup::RepositoryPath;
-use volume_backup::secrets::{NodeCredentials, Settings};
+use volume_backup::secrets::{LocationCredentials, NodeCredentials, Settings};
+use volume_backup::{Destination, RepositoryPath};
+
+use super::schedule::BackupTimes;
 
 /// Annotation that you set on a PersistentVolumeClaim or a namespace: `false` excludes volumes from backups, and `true`
 /// includes generic ephemeral ones. The claim's value wins.
 const OPT_OUT_ANNOTATION: &str = "keelson.dev/backup";
-/// Keeps a node's Secret below the size limit, so that one tenant's claims cannot stop the backups of the others.
+/// These keep a node's Secret below the size limit.
 const MAX_PASSWORDS_PER_NODE: usize = 5000;
+const MAX_RESTORES_PER_NODE: usize = 2000;
 
 pub(super) struct ClusterSettings {
     pub settings: Settings,
+    pub master_key: String,
+    /// By the name of the BackupLocation.
+    pub locations: BTreeMap<String, Location>,
+}
+
+pub(super) struct Location {
+    pub destination: Destination,
     pub master_key: String,
 }
 
@@ -28,6 +38,8 @@ pub(super) struct ObservedVolume {
     /// The claim with the name in the volume's `claimRef`.
     pub claim: Option<Arc<PersistentVolumeClaim>>,
     pub namespace: Option<Arc<Namespace>>,
+    /// `None` if the cluster's interval applies.
+    pub times: Option<BackupTimes>,
 }
 
 pub(super) struct NodePlan {
@@ -71,9 +83,64 @@ impl ObservedVolume {
         (is_bound && is_wanted).then_some(repository)
     }
 
-    fn restore_repository(&self) -> Option<RepositoryPath> {
+    fn pending_restore(&self) -> Option<PendingRestore> {
         let request = RestoreRequest::pending(self.volume.annotations())?;
-        request.repository.parse().ok()
+        Some(PendingRestore {
+            namespace: repository_of(&self.volume).map(|own| own.namespace).unwrap_or_default(),
+            repository: request.repository.parse().ok()?,
+            location: request.location,
+        })
+    }
+}
+
+struct PendingRestore {
+    /// Of the claim that gets the data.
+    namespace: String,
+    repository: RepositoryPath,
+    location: Option<String>,
+}
+
+/// The namespaces take turns, so that one with many claims loses its own newest ones.
+fn share_evenly<T>(items: Vec<T>, limit: usize, namespace_of: impl Fn(&T) -> &str) -> Vec<T> {
+    if items.len() <= limit {
+        return items;
+    }
+    let mut counts = BTreeMap::<String, usize>::new();
+    let mut turns = Vec::new();
+    for item in items {
+        let count = counts.entry(namespace_of(&item).to_owned()).or_default();
+        *count += 1;
+        turns.push((*count, item));
+    }
+    turns.sort_by_key(|(turn, _)| *turn);
+    turns.into_iter().take(limit).map(|(_, item)| item).collect()
+}
+
+fn credentials(cluster: &ClusterSettings, own: &[RepositoryPath], restores: &[PendingRestore]) -> NodeCredentials {
+    let entry = |repository: &RepositoryPath, key: &str| (repository.uid.clone(), repository.password(key));
+    let mut passwords = BTreeMap::from_iter(own.iter().map(|repository| entry(repository, &cluster.master_key)));
+    let mut locations = BTreeMap::<String, LocationCredentials>::new();
+    for restore in restores {
+        let Some(name) = &restore.location else {
+            passwords.extend([entry(&restore.repository, &cluster.master_key)]);
+            continue;
+        };
+        let Some(location) = cluster.locations.get(name) else {
+            continue;
+        };
+        let granted = locations.entry(name.clone()).or_insert_with(|| LocationCredentials {
+            destination: location.destination.clone(),
+            passwords: BTreeMap::new(),
+        });
+        granted
+            .passwords
+            .extend([entry(&restore.repository, &location.master_key)]);
+    }
+    NodeCredentials {
+        destination: cluster.settings.destination.clone(),
+        passwords,
+        upload_bytes_per_second: cluster.settings.upload_bytes_per_second,
+        locations,
     }
 }
 
@@ -95,7 +162,12 @@ pub(super) fn plan(
         let repository = observed.backup_repository();
         let current = BackupPolicy::from_annotations(observed.volume.annotations());
         let wanted = cluster.filter(|_| repository.is_some()).map(|cluster| BackupPolicy {
-            interval_seconds: cluster.settings.interval_seconds,
+            interval_seconds: observed
+                .times
+                .as_ref()
+                .map_or(cluster.settings.interval_seconds, |it| it.longest_gap),
+            cron: observed.times.as_ref().map(|times| times.cron.clone()),
+            namespace_uid: observed.namespace.as_ref().and_then(|it| it.metadata.uid.clone()),
             since: current.as_ref().map_or(now, |policy| policy.since),
         });
         if wanted != current {
@@ -103,17 +175,13 @@ pub(super) fn plan(
         }
         repositories.extend(repository);
     }
-    repositories.truncate(MAX_PASSWORDS_PER_NODE);
-    repositories.extend(volumes.iter().filter_map(ObservedVolume::restore_repository));
+    let repositories = share_evenly(repositories, MAX_PASSWORDS_PER_NODE, |it| it.namespace.as_str());
+    let restores = Vec::from_iter(volumes.iter().filter_map(ObservedVolume::pending_restore));
+    let restores = share_evenly(restores, MAX_RESTORES_PER_NODE, |it| it.namespace.as_str());
+    let needs_access = has_node && !(repositories.is_empty() && restores.is_empty());
     let credentials = cluster
-        .filter(|_| has_node && !repositories.is_empty())
-        .map(|cluster| NodeCredentials {
-            destination: cluster.settings.destination.clone(),
-            passwords: repositories
-                .iter()
-                .map(|repository| (repository.uid.clone(), repository.password(&cluster.master_key)))
-                .collect(),
-        });
+        .filter(|_| needs_access)
+        .map(|cluster| credentials(cluster, &repositories, &restores));
     let has_completed_restore = |volume: &Arc<PersistentVolume>| {
         let annotations = volume.annotations();
         RestoreRequest::from_annotations(annotations).is_some() && RestoreRequest::pending(annotations).is_none()
@@ -129,7 +197,6 @@ pub(super) fn plan(
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use volume_backup::Destination;
 
     use super::*;
 
@@ -138,8 +205,18 @@ mod tests {
             settings: Settings {
                 destination: Destination::Directory("/backups".into()),
                 interval_seconds: 60,
+                upload_bytes_per_second: Some(7),
+                schedule: None,
+                time_zone: None,
             },
             master_key: "key".into(),
+            locations: BTreeMap::from(["old", "unused"].map(|name| {
+                let location = Location {
+                    destination: Destination::Directory(format!("/{name}")),
+                    master_key: name.into(),
+                };
+                (name.to_owned(), location)
+            })),
         }
     }
 
@@ -158,6 +235,7 @@ mod tests {
             volume: Arc::new(PersistentVolume::from_value(merged(bound, volume)).unwrap()),
             claim: Some(Arc::new(PersistentVolumeClaim::from_value(claim).unwrap())),
             namespace: Some(Arc::new(Namespace::from_value(namespace).unwrap())),
+            times: None,
         }
     }
 
@@ -202,6 +280,8 @@ mod tests {
         let policy = |interval_seconds| BackupPolicy {
             interval_seconds,
             since: Timestamp::UNIX_EPOCH,
+            cron: None,
+            namespace_uid: None,
         };
         let changes = |cluster: Option<&ClusterSettings>, current: BackupPolicy| {
             let volume = observed(annotated(BackupPolicy::KEY, &current.to_text()), json!({}), json!({}));
@@ -231,6 +311,57 @@ mod tests {
             let plan = plan(Some(&cluster()), true, vec![volume], Timestamp::UNIX_EPOCH);
             assert_eq!(password_uids(&plan), expected);
             assert_eq!(plan.completed_restores.len(), 2 - expected.len());
+        }
+    }
+
+    #[test]
+    fn policy_has_the_times_and_the_namespace() {
+        let cron = local_volumes::backup::CronPolicy {
+            schedule: "@hourly".into(),
+            time_zone: "UTC".into(),
+        };
+        let mut volume = observed(json!({}), json!({}), json!({"metadata": {"uid": "n"}}));
+        volume.times = Some(BackupTimes {
+            cron: cron.clone(),
+            longest_gap: 3600,
+        });
+        let plan = plan(Some(&cluster()), true, vec![volume], Timestamp::UNIX_EPOCH);
+        let expected = BackupPolicy {
+            interval_seconds: 3600,
+            since: Timestamp::UNIX_EPOCH,
+            cron: Some(cron),
+            namespace_uid: Some("n".into()),
+        };
+        assert_eq!(plan.policy_changes[0].1, Some(expected));
+    }
+
+    #[test]
+    fn node_gets_only_the_location_that_its_restore_reads() {
+        let repository: RepositoryPath = "prod/old/9".parse().unwrap();
+        for (location, expected) in [("old", vec![repository.password("old")]), ("deleted", vec![])] {
+            let request = json!({
+                "id": "a", "repository": "prod/old/9", "location": location, "snapshot": "00",
+                "takenAt": "2026-01-01T00:00:00Z", "bytes": 1,
+            });
+            let volume = observed(
+                annotated(RestoreRequest::KEY, &request.to_string()),
+                json!({}),
+                json!({}),
+            );
+            let plan = plan(Some(&cluster()), true, vec![volume], Timestamp::UNIX_EPOCH);
+            assert_eq!(password_uids(&plan), ["1"]);
+            let credentials = plan.credentials.unwrap();
+            assert_eq!(credentials.upload_bytes_per_second, Some(7));
+            let granted = credentials.locations.into_values().map(|it| it.passwords["9"].clone());
+            assert_eq!(Vec::from_iter(granted), expected);
+        }
+    }
+
+    #[test]
+    fn namespace_with_many_claims_loses_only_its_own_passwords() {
+        for (limit, expected) in [(5, "a1 a2 a3 b1 c1"), (4, "a1 b1 c1 a2"), (3, "a1 b1 c1")] {
+            let shared = share_evenly(vec!["a1", "a2", "a3", "b1", "c1"], limit, |name| &name[..1]);
+            assert_eq!(shared.join(" "), expected);
         }
     }
 

@@ -16,6 +16,8 @@ use local_volumes::moves::{MoveRequest, SUPPORTED};
 use local_volumes::restore::RestoreRequest;
 use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
 
+pub(crate) use placement::check_replacement;
+
 /// What decides whether volumes can move.
 #[derive(Default)]
 pub struct ClusterObjects {
@@ -66,7 +68,7 @@ fn claim_of(volume: &PersistentVolume) -> Option<ObjectKey> {
     is_bound.then_some(ObjectKey::new(claim.namespace.as_deref()?, claim.name.as_deref()?))
 }
 
-fn node_of(volume: &PersistentVolume) -> Option<&str> {
+pub(crate) fn node_of(volume: &PersistentVolume) -> Option<&str> {
     volume
         .annotations()
         .get(PROVISIONED_BY)
@@ -80,7 +82,7 @@ pub fn is_movable(volume: &PersistentVolume) -> bool {
 }
 
 /// Ephemeral volumes are not among them: a replacement gets new ones.
-fn claims_of(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
+pub(crate) fn claims_of(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let sources = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
     sources.map(|source| ObjectKey::new(pod.namespace(), source.claim_name.as_str()))
@@ -285,7 +287,7 @@ impl ClusterObjects {
         if pod.controller().is_none() {
             return Ok(());
         }
-        placement::check(self, pod, target, arriving)
+        check_replacement(self, pod, target, arriving)
     }
 
     /// A replacement waits for the move, so a budget that allows only some of the evictions would never allow the rest.

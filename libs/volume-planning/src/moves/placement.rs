@@ -1,4 +1,4 @@
-//! Predicts whether the replacement of a pod can be scheduled on the target of a move.
+//! Predicts whether the replacement of a pod can be scheduled on the target of a move or a restore.
 
 use anyhow::{Result, bail, ensure};
 use api::Object as _;
@@ -10,7 +10,7 @@ use predicates::resources::ResourceAmounts;
 use super::ClusterObjects;
 
 /// `arriving` are the pods that will be on the target by then. Pod affinity and topology spread are not considered.
-pub(super) fn check(objects: &ClusterObjects, pod: &Pod, target: &Node, arriving: &[&Pod]) -> Result<()> {
+pub(crate) fn check_replacement(objects: &ClusterObjects, pod: &Pod, target: &Node, arriving: &[&Pod]) -> Result<()> {
     let Some(spec) = &pod.spec else { return Ok(()) };
     ensure!(
         !has_node_name_from_template(pod),

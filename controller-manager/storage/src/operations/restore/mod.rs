@@ -3,6 +3,7 @@
 //! The status first records what will be done. One write then puts the request on the PersistentVolume, which makes pods
 //! wait. Once the cache has that write, the pods that are in the way are deleted.
 
+mod group;
 mod objects;
 mod prepare;
 #[cfg(test)]
@@ -15,15 +16,17 @@ use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
 use client::{Client, TypedObject};
 use jiff::Timestamp;
-use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec};
+use keelson_api::volume_backup::StoredBackup;
 use keelson_api::volume_operation::NODE_ERROR;
 use keelson_api::volume_restore::{RestoreStep, VolumeRestoreSpec, VolumeRestoreStatus};
 use local_volumes::JsonAnnotation as _;
 use local_volumes::restore::{RestoreRequest, RestoreStatus};
-use volume_planning::restore::must_delete;
+use volume_planning::moves::ClusterObjects;
+use volume_planning::restore::{caveats, must_delete};
 
 use super::state::State;
 use super::{Change, Operation, Plan, claim_key};
+use crate::volume_backup::source;
 use kube_controller_manager_shared::cached_pod::CachedPod;
 use kube_controller_manager_shared::indexes::node_of;
 use kube_controller_manager_shared::nodes::is_ready;
@@ -34,15 +37,17 @@ type VolumeRestore = TypedObject<VolumeRestoreSpec>;
 
 struct ObservedRestore<'a> {
     object: &'a VolumeRestore,
-    /// All VolumeRestores of the claim.
+    /// All VolumeRestores of the claim, and those of its group.
     related: &'a [Arc<VolumeRestore>],
-    /// The result of the VolumeBackup that the spec names.
-    named_backup: Option<StoredBackup>,
+    /// The backup that the spec names, or why the namespace cannot restore it. `None` once the status has it.
+    named_backup: Option<Result<StoredBackup, String>>,
     /// The claims of the namespace, by name.
     claim: &'a dyn Fn(&str) -> Option<Arc<PersistentVolumeClaim>>,
     volume: &'a dyn Fn(&str) -> Option<Arc<PersistentVolume>>,
     node: &'a dyn Fn(&str) -> Option<Arc<Node>>,
     class: &'a dyn Fn(&str) -> Option<Arc<StorageClass>>,
+    /// The nodes and volumes, to choose a node.
+    cluster: &'a dyn Fn() -> ClusterObjects,
     /// Those of the namespace.
     pods: &'a [Arc<CachedPod>],
     now: Timestamp,
@@ -57,12 +62,8 @@ impl Operation for VolumeRestoreSpec {
     ) -> client::Result<Plan<VolumeRestoreStatus>> {
         let namespace = object.key().namespace;
         let backup_name = object.spec.source.volume_backup_name.as_deref();
-        let is_needed = |name: &&str| object.status.backup.is_none() && volume_backup::RepositoryPath::is_segment(name);
-        let named_backup = match backup_name.filter(is_needed) {
-            Some(name) => match client.custom::<VolumeBackupSpec>().get(&namespace, name).await {
-                Err(error) if error.is_not_found() => None,
-                backup => backup?.status.backup,
-            },
+        let named_backup = match backup_name.filter(|_| object.status.backup.is_none()) {
+            Some(name) => Some(source::read(client, &caches.namespaces, &ObjectKey::new(&*namespace, name)).await?),
             None => None,
         };
         Ok(plan(&ObservedRestore {
@@ -73,6 +74,11 @@ impl Operation for VolumeRestoreSpec {
             volume: &|name| caches.persistent_volumes.get(&ObjectKey::new("", name)),
             node: &|name| caches.nodes.get(&ObjectKey::new("", name)),
             class: &|name| caches.storage_classes.get(&ObjectKey::new("", name)),
+            cluster: &|| ClusterObjects {
+                volumes: caches.persistent_volumes.list(),
+                nodes: caches.nodes.list(),
+                ..ClusterObjects::default()
+            },
             pods: &caches.pods.by_index(NAMESPACE, &namespace),
             now: Timestamp::now(),
         }))
@@ -93,6 +99,25 @@ fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> {
     let report = report.filter(|report| report.id == status.request_id);
     if request.is_none() && report.is_none() && status.step != Some(RestoreStep::Downloading) {
         return prepare::plan(observed);
+    }
+    let is_pending = request.is_some() && report.as_ref().is_none_or(|report| !report.is_complete);
+    if let Some(volume) = volume.as_deref().filter(|_| is_pending && !observed.object.spec.cancel) {
+        let unfinished = |changes, state| Plan {
+            changes,
+            state,
+            status: status.clone(),
+        };
+        if let Some(message) = observed.group_failure() {
+            let change = Change::UpdateVolume(Box::new(objects::without_request(volume)));
+            // A new volume keeps its request, because it has no data to return to.
+            if observed.object.spec.overwrite.is_some() && observed.created_claim().is_none() {
+                return unfinished(vec![change], State::Running("Canceling", message, None));
+            }
+        }
+        let is_awaited = |other: &VolumeRestore| !other.status.summary.has_ended() && !observed.has_request(other);
+        if status.step != Some(RestoreStep::Downloading) && observed.companions().any(is_awaited) {
+            return unfinished(Vec::new(), group::waiting());
+        }
     }
     let (changes, state) = match volume {
         Some(volume) => observed.follow(&volume, request.as_ref(), report.unwrap_or_default()),
@@ -120,14 +145,25 @@ impl ObservedRestore<'_> {
             return (vec![change], State::Running("Canceling", "cancelling".into(), None));
         }
         let state = if report.is_complete {
-            State::Succeeded(format!("restored on {node}"))
+            let backup = self.object.status.backup.iter();
+            let restored = self.object.spec.group.as_ref().map_or(1, |group| group.size as usize);
+            let mut parts = vec![format!("restored on {node}")];
+            parts.extend(backup.flat_map(|backup| caveats(backup, restored)));
+            State::Succeeded(parts.join("; "))
         } else if pending.is_none() && is_cancelled {
             let node = node_of(volume).unwrap_or_default();
-            State::Canceled(format!(
-                "the restore is cancelled, and the volume keeps the data that it now has on {node}"
-            ))
+            let mut message =
+                format!("the restore is cancelled, and the volume keeps the data that it now has on {node}");
+            if self.object.spec.group.is_some() {
+                message.push_str("; other claims of its group may already have their restored data");
+            }
+            State::Canceled(message)
         } else if pending.is_none() {
-            State::Failed("Aborted", "the restore was cancelled, or replaced by another".into())
+            let message = self.group_failure();
+            State::Failed(
+                "Aborted",
+                message.unwrap_or_else(|| "the restore was cancelled, or replaced by another".into()),
+            )
         } else if report.error.is_some() {
             let cause = "a cluster administrator can see the cause with `keelson volume list`";
             State::Blocked(

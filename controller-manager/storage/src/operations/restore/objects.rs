@@ -5,7 +5,6 @@ use api::core::v1::{
 };
 use api::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use api::meta::ObjectMeta;
-use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
 use keelson_api::volume_backup::StoredBackup;
 use local_volumes::moves::VolumeLocation;
@@ -14,7 +13,7 @@ use local_volumes::{JsonAnnotation as _, NODE_LABEL};
 use serde_json::{Value, json};
 use volume_planning::restore::quantity;
 
-use crate::persistent_volume::local_provisioner::{TRACKS_CREATION_ANNOTATION, named_volume, node_affinity};
+use crate::persistent_volume::local_provisioner::node_affinity;
 use crate::volume_move::objects::{annotate, relocate, remove_annotation};
 use kube_controller_manager_shared::indexes::node_of;
 
@@ -84,18 +83,4 @@ pub(super) fn new_claim(name: &ObjectKey, backup: &StoredBackup, volume_name: &s
         }),
         status: None,
     }
-}
-
-pub(super) fn new_volume(
-    name: &str,
-    claim: &PersistentVolumeClaim,
-    class: &StorageClass,
-    node: &Node,
-    request: &RestoreRequest,
-) -> anyhow::Result<PersistentVolume> {
-    let mut volume = named_volume(name.to_owned(), claim, class, node).map_err(anyhow::Error::msg)?;
-    // It has data before any pod has mounted it.
-    remove_annotation(&mut volume, TRACKS_CREATION_ANNOTATION);
-    annotate(&mut volume, request);
-    Ok(volume)
 }

@@ -3,21 +3,24 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use api::Object as _;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use api::storage::v1::StorageClass;
 use jiff::SignedDuration;
 use keelson_api::volume_backup::StoredBackup;
 use keelson_api::volume_restore::{Overwrite, RestoreStep, VolumeRestoreStatus};
 use local_volumes::restore::{ExistingData, RestoreRequest};
 use sha2::{Digest as _, Sha256};
 use volume_backup::RepositoryPath;
+use volume_planning::placement::{Placement, Preferences};
 use volume_planning::restore::{
     RESTORED_VOLUME_PREFIX, TERMINATION_TIME, check_class, check_fits, directory_on, existing_data,
 };
 
-use super::{ObservedRestore, objects};
+use super::{ObservedRestore, VolumeRestore, objects};
 use crate::operations::state::State;
 use crate::operations::{Change, Plan, REQUEST_ID_LENGTH, claim_key, creation_time, request_id};
-use crate::persistent_volume::copy;
+use crate::persistent_volume::{copy, from_backup};
 use kube_controller_manager_shared::indexes::node_of;
+use kube_controller_manager_shared::pods::is_terminated;
 
 /// A later `notAfter` would make a manifest dangerous for as long as it is kept.
 const MAX_CONFIRMATION_TIME: SignedDuration = SignedDuration::from_hours(24);
@@ -39,6 +42,14 @@ pub(super) fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> 
         let state = State::Canceled("the restore is cancelled before it has started".into());
         return Plan { changes, state, status };
     }
+    // The members that choose a node follow the first by name.
+    let has_node = |other: &VolumeRestore| other.name() > object.name() || !other.status.node_name.is_empty();
+    if let Some(state) = observed
+        .group_obstacle(has_node)
+        .filter(|_| observed.created_claim().is_none())
+    {
+        return Plan { changes, state, status };
+    }
     let next = observed
         .backup()
         .and_then(|backup| Ok((observed.next_write(&backup)?, backup)));
@@ -49,10 +60,14 @@ pub(super) fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> 
             status.request_id = next.request_id;
             status.volume_name = next.volume;
             status.node_name = next.node;
-            if status == object.status {
+            let is_checked = |other: &VolumeRestore| other.status.step.is_some();
+            let obstacle = observed
+                .group_obstacle(is_checked)
+                .filter(|_| observed.created_claim().is_none());
+            if status == object.status && obstacle.is_none() {
                 changes.push(next.change);
             }
-            State::Running("Preparing", "preparing".into(), None)
+            obstacle.unwrap_or_else(|| State::Running("Preparing", "preparing".into(), None))
         }
         Err(error) => State::Failed("Refused", format!("{error:#}")),
     };
@@ -61,21 +76,20 @@ pub(super) fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> 
 
 impl ObservedRestore<'_> {
     fn backup(&self) -> Result<StoredBackup> {
-        let source = &self.object.spec.source;
-        // The spec first, because only it was authorized for other namespaces.
-        let given = source.backup.clone().map(StoredBackup::from);
-        let known = self.object.status.backup.as_ref().or(self.named_backup.as_ref());
-        given.or_else(|| known.cloned()).with_context(|| {
-            let name = source.volume_backup_name.as_deref().unwrap_or_default();
-            format!("the VolumeBackup {name} does not exist, or has not succeeded")
-        })
+        // The API server has authorized a backup in the spec, and lets no tenant write the status.
+        let given = self.object.spec.source.backup.clone().map(StoredBackup::from);
+        if let Some(backup) = given.or_else(|| self.object.status.backup.clone()) {
+            return Ok(backup);
+        }
+        let named = self.named_backup.clone().context("spec.source names no backup")?;
+        named.map_err(anyhow::Error::msg)
     }
 
     fn new_volume_name(&self) -> String {
         format!("{RESTORED_VOLUME_PREFIX}{}", request_id(self.object))
     }
 
-    fn created_claim(&self) -> Option<std::sync::Arc<PersistentVolumeClaim>> {
+    pub(super) fn created_claim(&self) -> Option<std::sync::Arc<PersistentVolumeClaim>> {
         let claim = (self.claim)(&self.object.spec.claim_name)?;
         (claim.spec.as_ref()?.volume_name == Some(self.new_volume_name())).then_some(claim)
     }
@@ -83,16 +97,12 @@ impl ObservedRestore<'_> {
     fn next_write(&self, backup: &StoredBackup) -> Result<NextWrite> {
         let name = claim_key(self.object);
         let repository: RepositoryPath = backup.repository.parse().map_err(anyhow::Error::msg)?;
-        // The API server has authorized the other kind of source.
-        ensure!(
-            self.object.spec.source.backup.is_some() || repository.namespace == name.namespace,
-            "the backup belongs to another namespace"
-        );
         if let Some(claim) = self.created_claim() {
             return self.create(Some(&claim), backup, &repository);
         }
         let created = creation_time(self.object);
-        if let Some(later) = self.related.iter().find(|other| creation_time(other) > created) {
+        let mut of_claim = self.related.iter().filter(|other| other.spec.claim_name == name.name);
+        if let Some(later) = of_claim.find(|other| creation_time(other) > created) {
             bail!("the later VolumeRestore {} replaces it", later.name());
         }
         let Some(claim) = (self.claim)(&name.name) else {
@@ -148,7 +158,7 @@ impl ObservedRestore<'_> {
             overwrite.delete_data || !matches!(existing_data, ExistingData::DeleteIfUnchangedSince(_)),
             "{claim} has data on {node_name}, which the restore deletes only with spec.overwrite.deleteData"
         );
-        let request = request(self.manifest_id(overwrite, backup), backup, existing_data);
+        let request = RestoreRequest::new(self.manifest_id(overwrite, backup), backup, existing_data);
         Ok(NextWrite {
             change: Change::UpdateVolume(Box::new(objects::with_request(volume, &request, &node, directory))),
             request_id: request.id,
@@ -177,14 +187,10 @@ impl ObservedRestore<'_> {
         let name = claim_key(self.object);
         let class = (self.class)(&backup.storage_class_name);
         let class = check_class(class.as_deref(), backup)?;
-        let original = (self.claim)(&repository.claim).filter(|claim| claim.uid() == repository.uid);
-        let original = original.and_then(|claim| self.local_volume_of(&claim));
-        let node_name = self.object.spec.node_name.as_deref();
-        let node_name = node_name.or(original.as_deref().and_then(node_of));
-        let node_name = node_name.context("the namespace does not have the claim of the backup; set spec.nodeName")?;
+        let node_name = &self.node_for_new_claim(backup, repository, class)?;
         let node = (self.node)(node_name).with_context(|| format!("the node {node_name} does not exist"))?;
         directory_on(&node, Some(class))?;
-        let request = request(request_id(self.object), backup, ExistingData::Unexpected);
+        let request = RestoreRequest::new(request_id(self.object), backup, ExistingData::Unexpected);
         let volume_name = self.new_volume_name();
         let change = match claim {
             None => Change::CreateClaim(Box::new(objects::new_claim(&name, backup, &volume_name))),
@@ -192,7 +198,8 @@ impl ObservedRestore<'_> {
                 // A tenant may have created it, with what its quota allows.
                 let claimed_class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
                 ensure!(claimed_class == Some(class.name()), "{name} has another StorageClass");
-                let volume = objects::new_volume(&volume_name, claim, class, &node, &request)?;
+                let volume = from_backup::restored_volume(volume_name.clone(), claim, class, &node, &request)
+                    .map_err(anyhow::Error::msg)?;
                 check_fits(&name.to_string(), &volume, backup)?;
                 Change::CreateVolume(Box::new(volume))
             }
@@ -204,15 +211,50 @@ impl ObservedRestore<'_> {
             node: node_name.to_owned(),
         })
     }
-}
 
-fn request(id: String, backup: &StoredBackup, existing_data: ExistingData) -> RestoreRequest {
-    RestoreRequest {
-        id,
-        repository: backup.repository.clone(),
-        snapshot: backup.id.clone(),
-        taken_at: backup.time.0,
-        bytes: backup.size_bytes,
-        existing_data,
+    fn node_for_new_claim(
+        &self,
+        backup: &StoredBackup,
+        repository: &RepositoryPath,
+        class: &StorageClass,
+    ) -> Result<String> {
+        let recorded_node =
+            |member: &VolumeRestore| Some(member.status.node_name.clone()).filter(|name| !name.is_empty());
+        let fixed_node = |member: &VolumeRestore| {
+            member.spec.node_name.clone().or_else(|| {
+                let claim = (self.claim)(&member.spec.claim_name)?;
+                let volume = self.local_volume_of(&claim)?;
+                node_of(&volume).map(String::from)
+            })
+        };
+        let decided = self
+            .object
+            .spec
+            .node_name
+            .clone()
+            .or_else(|| recorded_node(self.object))
+            .or_else(|| self.companions().find_map(fixed_node))
+            .or_else(|| self.companions().find_map(recorded_node));
+        if let Some(node) = decided {
+            return Ok(node);
+        }
+        let original = (self.claim)(&repository.claim).filter(|claim| claim.uid() == repository.uid);
+        let original = original.and_then(|claim| self.local_volume_of(&claim));
+        let mut objects = (self.cluster)();
+        objects.pods = self
+            .pods
+            .iter()
+            .filter(|pod| !is_terminated(pod))
+            .map(|pod| pod.to_pod())
+            .collect();
+        let group = Vec::from_iter(self.companions().map(claim_key));
+        let preferences = Preferences {
+            wanted: None,
+            current: original.as_deref().and_then(node_of),
+            recorded: backup.node_name.as_deref(),
+            class: Some(class),
+            group: &group,
+        };
+        Placement::new(objects).choose(&claim_key(self.object), preferences)
     }
 }

@@ -67,20 +67,26 @@ impl Model {
         ];
         let class = json!({"metadata": {"name": "standard"}, "provisioner": local_volumes::PROVISIONER});
         let classes = [StorageClass::from_value(class).unwrap()];
-        let foreign = merged(backup(), &json!({"repository": "other/data/1"}));
         let named_backup = match self.object.spec.source.volume_backup_name.as_deref() {
-            Some("own") => backup(),
-            Some("foreign") => foreign,
-            _ => Value::Null,
+            Some("own") => Ok(backup()),
+            Some("deleted") => Ok(merged(
+                backup(),
+                &json!({"repository": "shop/gone/9", "nodeName": "n2"}),
+            )),
+            _ => Err("does not exist".to_owned()),
         };
         let plan = plan(&ObservedRestore {
             object: &self.object,
             related: &self.related,
-            named_backup: serde_json::from_value(named_backup).unwrap(),
+            named_backup: Some(named_backup.map(|backup| serde_json::from_value(backup).unwrap())),
             claim: &|name| named(&self.claims, name),
             volume: &|name| named(&self.volumes, name),
             node: &|name| named(&nodes, name),
             class: &|name| named(&classes, name),
+            cluster: &|| ClusterObjects {
+                nodes: nodes.iter().cloned().map(Arc::new).collect(),
+                ..ClusterObjects::default()
+            },
             pods: &self.pods,
             now: TIME.parse().unwrap(),
         });
@@ -172,7 +178,6 @@ fn restore_without_a_current_confirmation_changes_nothing() {
         ),
         (json!({"cancel": true}), json!({}), "cancelled"),
         (named("missing"), json!({}), "does not exist"),
-        (named("foreign"), json!({}), "another namespace"),
         (json!({}), on_lost_node, "not Ready"),
         (json!({}), of_other_claim, "not bound"),
         (json!({}), annotated(&json!({"move": "{}"})), "being moved"),
@@ -262,4 +267,68 @@ fn status_cannot_replace_the_authorized_backup() {
     model.object.status.backup = serde_json::from_value(foreign).unwrap();
     model.settle();
     assert_eq!(model.request().unwrap().repository, "shop/data/1");
+}
+
+fn in_group(spec: Value) -> Value {
+    merged(spec, &json!({"group": {"name": "g", "size": 2}}))
+}
+
+/// The other member, whose name comes first.
+fn companion(status: &Value) -> Vec<Arc<VolumeRestore>> {
+    let spec = in_group(json!({"claimName": "log", "source": {}}));
+    vec![Arc::new(object(
+        &json!({"metadata": {"name": "0"}, "spec": spec, "status": status}),
+    ))]
+}
+
+#[test]
+fn pods_are_deleted_only_when_the_whole_group_has_its_requests() {
+    let member = |phase: &str, step: &str| companion(&json!({"phase": phase, "step": step, "nodeName": "n1"}));
+    let checked = || member("Running", "Preparing");
+    // The companion's states in turn, and then whether the request exists and the pod is deleted.
+    for (states, reason, expected) in [
+        (vec![Vec::new()], "WaitingForGroup", (false, false)),
+        (
+            vec![companion(&json!({"phase": "Pending"}))],
+            "WaitingForGroup",
+            (false, false),
+        ),
+        (
+            vec![companion(&json!({"phase": "Failed"}))],
+            "GroupFailed",
+            (false, false),
+        ),
+        (vec![checked()], "WaitingForGroup", (true, false)),
+        (
+            vec![checked(), member("Failed", "Preparing")],
+            "GroupFailed",
+            (false, false),
+        ),
+        (
+            vec![checked(), member("Running", "Downloading")],
+            "Downloading",
+            (true, true),
+        ),
+        (vec![member("Succeeded", "Downloading")], "Downloading", (true, true)),
+    ] {
+        let mut model = Model::new(&in_group(in_place()), &json!({}));
+        let mut last = "";
+        for related in states {
+            model.related = related;
+            last = model.settle().reason();
+        }
+        assert_eq!(last, reason);
+        assert_eq!((model.request().is_some(), model.pods.is_empty()), expected, "{reason}");
+    }
+}
+
+#[test]
+fn deleted_claim_returns_to_its_node_unless_its_group_is_on_another() {
+    let spec = json!({"claimName": "gone", "source": {"volumeBackupName": "deleted"}});
+    for (spec, expected) in [(spec.clone(), "n2"), (in_group(spec), "n1")] {
+        let mut model = Model::new(&spec, &json!({}));
+        model.related = companion(&json!({"phase": "Running", "step": "Preparing", "nodeName": "n1"}));
+        model.settle();
+        assert_eq!(node_of(&model.volumes[1]), Some(expected));
+    }
 }
