@@ -5,6 +5,7 @@ mod format;
 pub(super) mod list;
 mod moves;
 pub(crate) mod node_removal;
+mod objects;
 mod operation;
 mod relocate;
 mod restore;
@@ -26,16 +27,13 @@ pub struct VolumeArguments {
 #[derive(clap::Subcommand)]
 enum VolumeCommand {
     /// Back up a volume now, and wait for the result.
-    Backup {
-        /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
-        claim: String,
-    },
+    Backup(backup::BackupArguments),
     /// List the backups of a claim, or else all claims that have backups, deleted ones included.
     Backups {
         /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
         claim: Option<String>,
     },
-    /// Restore a claim from a backup, in place or as a new claim, or restore all lost volumes.
+    /// Restore claims from their backups, in place or as a new claim, or restore all lost volumes.
     Restore(restore::RestoreArguments),
     /// Read all backups of a claim, and check that they are intact.
     Verify {
@@ -54,7 +52,7 @@ enum VolumeCommand {
 pub fn run(arguments: &VolumeArguments) -> Result<()> {
     let api = || arguments.kubeconfig.client();
     match &arguments.command {
-        VolumeCommand::Backup { claim } => backup::back_up_now(&api()?, claim),
+        VolumeCommand::Backup(arguments) => backup::back_up_now(&api()?, arguments),
         VolumeCommand::Backups { claim } => backup::list(&api()?, claim.as_deref()),
         VolumeCommand::Restore(arguments) => restore::run(&api()?, arguments),
         VolumeCommand::Verify { claim } => verify::run(&api()?, claim),

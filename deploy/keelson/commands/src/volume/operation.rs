@@ -32,13 +32,22 @@ impl<K: VolumeOperation> Followed<K> {
     }
 
     pub(super) async fn create(api: &ApiClient, namespace: &str, spec: &K) -> Result<Self> {
+        Self::create_named(api, namespace, None, spec).await
+    }
+
+    pub(super) async fn create_named(api: &ApiClient, namespace: &str, name: Option<&str>, spec: &K) -> Result<Self> {
         let prefix = spec.claim_name().replace('.', "-");
         let prefix = format!("{prefix:.MAX_NAME_PREFIX$}-");
         let metadata = ObjectMeta {
             namespace: Some(namespace.to_owned()),
+            name: name.map(String::from),
             ..ObjectMeta::default()
         };
-        match api.create_custom_once(&prefix, &metadata, spec).await {
+        let created = match name {
+            Some(_) => api.create_custom(&metadata, spec).await,
+            None => api.create_custom_once(&prefix, &metadata, spec).await,
+        };
+        match created {
             Err(error) if is_not_found(&error) => bail!(
                 "cannot create a {}: {error}; upgrade the control plane, or use its release of keelson",
                 K::KIND

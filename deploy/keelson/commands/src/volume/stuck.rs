@@ -3,6 +3,7 @@
 use anyhow::Result;
 use client::TypedObject;
 use jiff::{SignedDuration, Timestamp};
+use keelson_api::backup_schedule::{BackupScheduleSpec, INVALID, READY};
 use keelson_api::volume_backup::VolumeBackupSpec;
 use keelson_api::volume_move::VolumeMoveSpec;
 use keelson_api::volume_operation::{VolumeOperation, WRITE_REFUSED};
@@ -17,6 +18,12 @@ pub(super) async fn find(api: &ApiClient) -> Result<Vec<String>> {
     let mut lines = of_kind::<VolumeBackupSpec>(api).await?;
     lines.extend(of_kind::<VolumeRestoreSpec>(api).await?);
     lines.extend(of_kind::<VolumeMoveSpec>(api).await?);
+    for schedule in api.list_custom::<BackupScheduleSpec>("").await? {
+        if let Some(ready) = schedule.status.conditions.get(READY).filter(|it| it.reason == INVALID) {
+            let cause = super::format::untrusted(&ready.message);
+            lines.push(format!("BackupSchedule {} is invalid: {cause}", schedule.key()));
+        }
+    }
     Ok(lines)
 }
 
@@ -31,7 +38,7 @@ fn describe<K: VolumeOperation>(object: &TypedObject<K>, now: Timestamp) -> Opti
     let age = now.duration_since(object.metadata.creation_timestamp.as_ref()?.0);
     let cause = if summary.reason() == WRITE_REFUSED {
         &summary.message
-    } else if summary.phase.is_none() && age > MAX_UNSEEN_TIME {
+    } else if object.spec.is_request() && summary.phase.is_none() && age > MAX_UNSEEN_TIME {
         "kube-controller-manager has not seen it; check that it runs and is upgraded"
     } else {
         return None;

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use keelson_api::volume_operation::{NODE_ERROR, Phase};
 use keelson_api::volume_restore::{RestoreStep, VolumeRestoreSpec, VolumeRestoreStatus};
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
-use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::system::output;
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::RestoreStatus;
@@ -16,7 +16,7 @@ use local_volumes::state::CREATED_CONDITION;
 use serde_json::json;
 
 use super::legacy;
-use super::plan::{Restore, is_restored_volume_name};
+use super::plan::is_restored_volume_name;
 use crate::volume::format;
 use crate::volume::operation::Followed;
 
@@ -30,12 +30,18 @@ struct Running {
     last_line: String,
 }
 
-pub(super) async fn run(api: &ApiClient, restores: &[Restore]) -> Result<()> {
+pub(super) async fn run(api: &ApiClient, restores: &[(ClaimName, VolumeRestoreSpec)]) -> Result<()> {
     let mut running = Vec::new();
-    for restore in restores {
+    for ((claim, spec), earlier) in restores.iter().zip(interrupted(api, restores).await?) {
+        let restore = match earlier {
+            Some(restore) => restore,
+            None => Followed::create(api, &claim.namespace, spec)
+                .await
+                .with_context(|| claim.clone())?,
+        };
         running.push(Running {
-            claim: restore.claim(),
-            restore: start(api, restore).await.with_context(|| restore.claim())?,
+            claim: claim.clone(),
+            restore,
             last_line: String::new(),
         });
     }
@@ -65,11 +71,32 @@ async fn unfinished(api: &ApiClient, claim: &ClaimName) -> Result<Vec<VolumeRest
     Ok(objects.into_iter().map(Followed::new).collect())
 }
 
-/// Takes the object of an interrupted command, if it is for the same restore and has not failed.
-async fn start(api: &ApiClient, restore: &Restore) -> Result<VolumeRestore> {
-    let claim = restore.claim();
+/// For each restore, the object of an interrupted command to go on with. A group is taken whole or not at all.
+async fn interrupted(
+    api: &ApiClient,
+    restores: &[(ClaimName, VolumeRestoreSpec)],
+) -> Result<Vec<Option<VolumeRestore>>> {
+    let mut found = Vec::new();
+    for (claim, spec) in restores {
+        found.push(find_same(api, claim, spec).await?);
+    }
+    let groups = Vec::from_iter(
+        found
+            .iter()
+            .map(|it| it.as_ref().and_then(|it| it.object.spec.group.clone())),
+    );
+    let is_whole = groups
+        .iter()
+        .all(|group| group.is_some() && Some(group) == groups.first());
+    if restores.iter().any(|(_, spec)| spec.group.is_some()) && !is_whole {
+        found.fill_with(|| None);
+    }
+    Ok(found)
+}
+
+/// An object that is for the same restore, and has not failed.
+async fn find_same(api: &ApiClient, claim: &ClaimName, spec: &VolumeRestoreSpec) -> Result<Option<VolumeRestore>> {
     let now = Timestamp::now();
-    let spec = restore.spec(now);
     let is_same = |other: &VolumeRestore| {
         let object = &other.object;
         let overwrite = object.spec.overwrite.as_ref();
@@ -81,9 +108,14 @@ async fn start(api: &ApiClient, restore: &Restore) -> Result<VolumeRestore> {
             && !object.spec.cancel
             && !has_expired
     };
-    match unfinished(api, &claim).await?.into_iter().find(is_same) {
-        Some(running) => Ok(running),
-        None => Followed::create(api, &claim.namespace, &spec).await,
+    Ok(unfinished(api, claim).await?.into_iter().find(is_same))
+}
+
+/// `None` if the user may not read it.
+async fn volume_of(api: &ApiClient, claim: &ClaimName) -> Result<Option<LocalVolume>> {
+    match LocalVolume::of_claim(api, claim).await {
+        Err(error) if status_code(&error) == Some(403) => Ok(None),
+        volume => volume.map(Some),
     }
 }
 
@@ -118,7 +150,8 @@ impl Running {
 
 async fn describe_obstacle(api: &ApiClient, claim: &ClaimName, status: &VolumeRestoreStatus) -> Result<String> {
     if status.summary.reason() == NODE_ERROR
-        && let Some(report) = LocalVolume::of_claim(api, claim).await?.annotation::<RestoreStatus>()
+        && let Some(volume) = volume_of(api, claim).await?
+        && let Some(report) = volume.annotation::<RestoreStatus>()
         && let Some(error) = report.error
     {
         let error = format::untrusted(&error);
@@ -133,6 +166,10 @@ async fn describe_obstacle(api: &ApiClient, claim: &ClaimName, status: &VolumeRe
 pub(super) async fn cancel(api: &ApiClient, claim: &ClaimName) -> Result<()> {
     let restores = unfinished(api, claim).await?;
     if restores.is_empty() {
+        ensure!(
+            volume_of(api, claim).await?.is_some(),
+            "{claim} has no unfinished VolumeRestore"
+        );
         legacy::cancel(api, claim).await?;
     }
     for mut restore in restores {
@@ -155,8 +192,9 @@ pub(super) async fn cancel(api: &ApiClient, claim: &ClaimName) -> Result<()> {
     // An earlier restore may have created the claim, and pods may have written to it since.
     if is_restored_volume_name(object["spec"]["volumeName"].as_str().unwrap_or_default())
         && object.condition(CREATED_CONDITION)["status"] != "True"
+        && let Some(volume) = volume_of(api, claim).await?
     {
-        let report = LocalVolume::of_claim(api, claim).await?.annotation::<BackupStatus>();
+        let report = volume.annotation::<BackupStatus>();
         if report.is_none_or(|report| report.last_good.is_none()) {
             output::line(
                 "a restore created this claim, and no pod has used it; to start again, delete it and repeat that restore",

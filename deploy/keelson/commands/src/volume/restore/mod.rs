@@ -2,13 +2,16 @@
 //! the rest, also if the command is interrupted.
 
 mod execute;
+mod from_objects;
+mod group;
 mod legacy;
-mod placement;
 mod plan;
 
+use std::cell::RefCell;
+
 use anyhow::{Context, Result, bail, ensure};
-use api::Object as _;
 use api::storage::v1::StorageClass;
+use api::{Object as _, ObjectKey};
 use diagnosis::Json as _;
 use jiff::Timestamp;
 use keelson_host::backups::claims::{ClaimName, LocalVolume, VOLUMES};
@@ -18,29 +21,32 @@ use keelson_host::system::{block_on, output};
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::ExistingData;
 use local_volumes::state::CREATED_CONDITION;
+use volume_backup::{RepositoryPath, Snapshot};
+use volume_planning::placement::{Placement, Preferences};
 use volume_planning::restore::{check_class, check_fits};
 
-use placement::Placement;
+use super::{moves, objects};
 use plan::{PointChoice, Restore, Target};
 
 #[derive(clap::Args)]
 pub struct RestoreArguments {
-    /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME. It is created again if it was deleted.
+    /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME. It is created again if it was deleted. Several claims of
+    /// one namespace are restored together.
     #[arg(required_unless_present = "lost")]
-    claim: Option<String>,
+    claim: Vec<String>,
     /// Restore every volume whose node is gone or not Ready, or whose data is missing; or only those of NODE.
     #[arg(long, value_name = "NODE", num_args = 0..=1, conflicts_with_all = ["claim", "backup", "new_claim", "cancel"])]
     lost: Option<Option<String>>,
-    /// The backup's ID from `keelson volume backups` [default: the newest].
+    /// The backup's ID from `keelson volume backups`, or the name of its VolumeBackup [default: the newest].
     #[arg(long, value_name = "ID", conflicts_with = "before")]
     backup: Option<String>,
-    /// Use the newest backup up to this time, such as 2026-03-01T09:00:00Z.
+    /// Use the newest backup up to this time, such as 2026-03-01T09:00:00Z, also of an earlier claim with the name.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: Option<Timestamp>,
     /// Restore into a new claim with this name, as NAMESPACE/NAME or NAME in the same namespace.
     #[arg(long = "as", value_name = "CLAIM")]
     new_claim: Option<String>,
-    /// The node for the data [default: the volume's node if it is Ready, or else the one with the fewest volumes].
+    /// The node for the data [default: the volume's node if it is Ready, or else one where its pods can run].
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
     /// Give up the claim's unfinished restore, and return to its previous data.
@@ -49,6 +55,43 @@ pub struct RestoreArguments {
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
+    /// Print what the restore would do, and change nothing.
+    #[arg(long, conflicts_with = "cancel")]
+    dry_run: bool,
+}
+
+impl RestoreArguments {
+    fn claims(&self, namespace: &str) -> Result<Vec<ClaimName>> {
+        let mut claims: Vec<ClaimName> = Vec::new();
+        for text in &self.claim {
+            let claim = ClaimName::parse(text, namespace)?;
+            ensure!(!claims.contains(&claim), "{claim} is named twice");
+            ensure!(
+                claims.iter().all(|other| other.namespace == claim.namespace),
+                "claims that are restored together must be in one namespace"
+            );
+            claims.push(claim);
+        }
+        ensure!(
+            claims.len() < 2 || self.new_claim.is_none(),
+            "--as takes only one claim"
+        );
+        Ok(claims)
+    }
+
+    /// Returns whether to go on.
+    fn confirm(&self, overwrites: bool) -> Result<bool> {
+        if self.dry_run {
+            output::line("dry run: nothing was changed");
+        } else if overwrites && !self.yes {
+            output::confirm()?;
+        }
+        Ok(!self.dry_run)
+    }
+}
+
+fn key(claim: &ClaimName) -> ObjectKey {
+    ObjectKey::new(&*claim.namespace, &*claim.name)
 }
 
 fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
@@ -57,37 +100,72 @@ fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
 }
 
 pub(super) fn run(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
-    let claim = arguments.claim.as_deref();
-    let claim = claim.map(|claim| ClaimName::parse(claim, &api.namespace)).transpose()?;
-    if let Some(claim) = claim.as_ref().filter(|_| arguments.cancel) {
-        return block_on(execute::cancel(api, claim))?;
+    let mut claims = arguments.claims(&api.namespace)?;
+    if arguments.cancel {
+        for claim in &claims {
+            block_on(execute::cancel(api, claim))??;
+        }
+        return Ok(());
     }
-    let volumes = block_on(LocalVolume::list(api))??;
+    let names_object = arguments.backup.as_deref().is_some_and(|text| !Snapshot::is_id(text));
+    let repositories = if names_object {
+        None
+    } else {
+        objects::repositories(api)?
+    };
+    let Some(repositories) = repositories else {
+        return from_objects::run(api, arguments, &claims);
+    };
     let planner = Planner {
         api,
         arguments,
-        repositories: Repositories::of_cluster(api)?,
-        placement: block_on(Placement::read(api, &volumes))??,
-        volumes,
+        repositories,
+        placement: Placement::new(block_on(moves::read_objects(api))??).into(),
+        group: claims
+            .iter()
+            .filter(|_| arguments.new_claim.is_none())
+            .map(key)
+            .collect(),
+        volumes: block_on(LocalVolume::list(api))??,
     };
-    let (restores, failures) = match &claim {
-        Some(claim) => (vec![planner.plan_claim(claim)?], 0),
-        None => planner.plan_lost()?,
+    // The claims that stay where they are come first, so that the others can follow them.
+    claims.sort_by_key(|claim| {
+        let volume = planner.bound_volume(claim);
+        !volume.is_some_and(|volume| planner.placement.borrow().is_ready(&volume.node))
+    });
+    let (restores, failures) = if claims.is_empty() {
+        planner.plan_lost()?
+    } else {
+        (planner.plan_claims(&claims)?, 0)
     };
     if restores.is_empty() && failures == 0 {
         output::line("no volume is lost");
     }
-    for restore in &restores {
+    let backups = Vec::from_iter(restores.iter().map(|restore| restore.point.stored()));
+    for (restore, backup) in restores.iter().zip(&backups) {
         let pods = block_on(restore.claim().pods(api))??;
-        output::line(restore.describe(&pods, &planner.placement, Timestamp::now()));
+        let placement = planner.placement.borrow();
+        output::line(restore.describe(&pods, &placement, Timestamp::now()));
+        group::print_caveats(backup, &backups);
+        if let Err(error) = placement.check_pods(&key(&restore.claim())) {
+            output::line(format_args!(
+                "  warning: a pod cannot run on {}: {error:#}",
+                restore.node
+            ));
+        }
     }
     if arguments.lost == Some(None) {
         planner.print_missing_claims();
     }
-    if restores.iter().any(Restore::overwrites) && !arguments.yes {
-        output::confirm()?;
+    if arguments.confirm(restores.iter().any(Restore::overwrites))? {
+        let now = Timestamp::now();
+        let mut specs = Vec::from_iter(restores.iter().map(|restore| (restore.claim(), restore.spec(now))));
+        // A pod cannot start on a lost volume anyway, and one failure must not stop the others.
+        if !claims.is_empty() {
+            group::join(&mut specs)?;
+        }
+        block_on(execute::run(api, &specs))??;
     }
-    block_on(execute::run(api, &restores))??;
     ensure!(failures == 0, "{failures} lost volume(s) could not be restored");
     Ok(())
 }
@@ -96,7 +174,9 @@ struct Planner<'a> {
     api: &'a ApiClient,
     arguments: &'a RestoreArguments,
     repositories: Repositories,
-    placement: Placement,
+    placement: RefCell<Placement>,
+    /// The claims that are restored together.
+    group: Vec<ObjectKey>,
     volumes: Vec<LocalVolume>,
 }
 
@@ -115,10 +195,27 @@ impl Planner<'_> {
         volumes.find(|volume| volume.is_bound() && volume.claim() == *claim)
     }
 
-    fn plan_claim(&self, source: &ClaimName) -> Result<Restore> {
+    fn plan_claims(&self, claims: &[ClaimName]) -> Result<Vec<Restore>> {
+        let points = claims.iter().map(|claim| self.points_of(claim));
+        let points = points.collect::<Result<Vec<_>>>()?;
+        let ids = if claims.len() > 1 {
+            self.common_backups(claims, &points)?
+        } else {
+            Vec::new()
+        };
+        let mut restores = Vec::new();
+        for (index, (claim, points)) in claims.iter().zip(&points).enumerate() {
+            let choice = ids.get(index).map_or(self.choice(), |id| PointChoice::Id(id));
+            restores.push(self.plan_claim(claim, points, choice)?);
+        }
+        Ok(restores)
+    }
+
+    fn points_of(&self, source: &ClaimName) -> Result<Vec<RestorePoint>> {
         let volume = self.bound_volume(source);
-        let own = volume.map(|volume| &volume.repository);
-        let points = self.repositories.points_of(source, own)?;
+        let points = self
+            .repositories
+            .points_of(source, volume.map(|volume| &volume.repository))?;
         ensure!(
             !points.is_empty(),
             "{source} has no backups; see `keelson volume backups`"
@@ -127,9 +224,54 @@ impl Planner<'_> {
             plan::check_not_superseded(volume, &points, self.choice(), Timestamp::now())
                 .with_context(|| source.clone())?;
         }
-        let point = plan::choose_point(&points, own, self.choice(), Timestamp::now()).with_context(|| {
-            format!("{source} has no such backup; choose one from `keelson volume backups {source}` with --backup")
-        })?;
+        Ok(points)
+    }
+
+    /// The only repository to choose from. A time can be from before the claim was created again.
+    fn only_repository(&self, claim: &ClaimName) -> Option<&RepositoryPath> {
+        let volume = self.bound_volume(claim).filter(|_| self.arguments.before.is_none());
+        volume.map(|volume| &volume.repository)
+    }
+
+    /// The ID of each claim's backup, or none if the claims were never backed up together.
+    fn common_backups(&self, claims: &[ClaimName], points: &[Vec<RestorePoint>]) -> Result<Vec<String>> {
+        let now = Timestamp::now();
+        let choice = self.choice();
+        let has_id = self.arguments.backup.is_some();
+        let mut candidates = Vec::new();
+        for (claim, points) in claims.iter().zip(points) {
+            let own = self.only_repository(claim);
+            let matching = points
+                .iter()
+                .filter(|point| has_id || plan::is_match(point, own, choice, now));
+            candidates.push(Vec::from_iter(matching.map(RestorePoint::stored)));
+        }
+        let mut id = None;
+        if has_id {
+            let named = points
+                .iter()
+                .find_map(|points| plan::choose_point(points, None, choice, now));
+            id = Some(named.context(group::NO_COMMON_BACKUP)?.snapshot.id.as_str());
+        }
+        let Some(indexes) = group::common_instant(&candidates, id) else {
+            ensure!(!has_id, group::NO_COMMON_BACKUP);
+            group::warn_of_different_instants();
+            return Ok(Vec::new());
+        };
+        Ok(candidates
+            .iter()
+            .zip(indexes)
+            .map(|(backups, index)| backups[index].id.clone())
+            .collect())
+    }
+
+    fn plan_claim(&self, source: &ClaimName, points: &[RestorePoint], choice: PointChoice<'_>) -> Result<Restore> {
+        let volume = self.bound_volume(source);
+        let own = volume.map(|volume| &volume.repository);
+        let point =
+            plan::choose_point(points, self.only_repository(source), choice, Timestamp::now()).with_context(|| {
+                format!("{source} has no such backup; choose one from `keelson volume backups {source}` with --backup")
+            })?;
         if own == Some(&point.repository) && points.iter().any(|other| other.repository != point.repository) {
             output::line(format_args!(
                 "note: a deleted claim of this name also has backups; see `keelson volume backups {source}`"
@@ -192,7 +334,7 @@ impl Planner<'_> {
 
     fn plan_if_lost(&self, volume: &LocalVolume) -> Result<Option<Restore>> {
         let pending = volume.pending_restore();
-        let is_node_ready = self.placement.is_ready(&volume.node);
+        let is_node_ready = self.placement.borrow().is_ready(&volume.node);
         if !plan::is_lost(volume, pending.as_ref(), is_node_ready) {
             if pending.is_some() {
                 let claim = volume.claim();
@@ -244,10 +386,9 @@ impl Planner<'_> {
         let spec = volume.object.spec.as_ref();
         let class = spec.and_then(|spec| spec.storage_class_name.as_deref());
         let class = self.storage_class(class.unwrap_or_default())?;
-        let wanted = self.arguments.to.as_deref();
         Ok(Restore {
             point: point.clone(),
-            node: self.placement.choose(wanted, Some(&volume.node), class.as_ref())?,
+            node: self.choose_node(&volume.claim(), Some(&volume.node), point, class.as_ref())?,
             target: Target::Existing(Box::new(volume.clone())),
         })
     }
@@ -262,13 +403,31 @@ impl Planner<'_> {
         let class = self.storage_class(&point.volume.class)?;
         let class = check_class(class.as_ref(), &point.stored())?;
         let near = source.map(|volume| volume.node.as_str());
-        let node = self.placement.choose(self.arguments.to.as_deref(), near, Some(class))?;
+        let node = self.choose_node(&claim, near, point, Some(class))?;
         self.check_is_absent(&claim)?;
         Ok(Restore {
             point: point.clone(),
             node,
             target: Target::New(claim),
         })
+    }
+
+    fn choose_node(
+        &self,
+        claim: &ClaimName,
+        current: Option<&str>,
+        point: &RestorePoint,
+        class: Option<&StorageClass>,
+    ) -> Result<String> {
+        let origin = point.snapshot.origin();
+        let preferences = Preferences {
+            wanted: self.arguments.to.as_deref(),
+            current,
+            recorded: origin.node.as_deref(),
+            class,
+            group: &self.group,
+        };
+        self.placement.borrow_mut().choose(&key(claim), preferences)
     }
 
     fn check_is_absent(&self, name: &ClaimName) -> Result<()> {
@@ -293,7 +452,7 @@ impl Planner<'_> {
     }
 
     fn storage_class(&self, name: &str) -> Result<Option<StorageClass>> {
-        if !volume_backup::RepositoryPath::is_segment(name) {
+        if !RepositoryPath::is_segment(name) {
             return Ok(None);
         }
         let path = format!("/apis/storage.k8s.io/v1/storageclasses/{name}");

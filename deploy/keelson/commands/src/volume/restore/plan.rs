@@ -4,22 +4,23 @@ use anyhow::{Result, bail};
 use api::Object as _;
 use api::core::v1::Pod;
 use jiff::{SignedDuration, Timestamp};
+use keelson_api::volume_backup::StoredBackup;
 use keelson_api::volume_restore::{Overwrite, RestoreSource, VolumeRestoreSpec};
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
 use keelson_host::backups::repositories::RestorePoint;
 use local_volumes::restore::{ExistingData, RestoreRequest};
 use serde_json::Value;
 use volume_backup::{RepositoryPath, Snapshot};
+use volume_planning::placement::Placement;
 use volume_planning::restore::{
     RESTORED_VOLUME_PREFIX, TERMINATION_TIME, existing_data, has_no_data, is_relocation, must_delete,
 };
 
-use super::placement::Placement;
 use crate::volume::format;
 use crate::volume::operation::TTL_SECONDS;
 
 /// A backup that is further in the future would otherwise be the newest for ever.
-const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
+pub(super) const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(1);
 
 pub(super) fn is_restored_volume_name(name: &str) -> bool {
     name.strip_prefix(RESTORED_VOLUME_PREFIX).is_some_and(Snapshot::is_id)
@@ -34,22 +35,29 @@ pub(super) enum PointChoice<'a> {
     },
 }
 
-/// `points` are sorted by time. If a claim now has the name, `own` is its repository, and a backup of an earlier claim
-/// with that name can be chosen only by its ID.
+/// `points` are sorted by time. With `own`, a backup in another repository can be chosen only by its ID.
 pub(super) fn choose_point<'a>(
     points: &'a [RestorePoint],
     own: Option<&RepositoryPath>,
     choice: PointChoice<'_>,
     now: Timestamp,
 ) -> Option<&'a RestorePoint> {
-    let is_match = |point: &&RestorePoint| match choice {
+    points.iter().rfind(|point| is_match(point, own, choice, now))
+}
+
+pub(super) fn is_match(
+    point: &RestorePoint,
+    own: Option<&RepositoryPath>,
+    choice: PointChoice<'_>,
+    now: Timestamp,
+) -> bool {
+    match choice {
         PointChoice::Id(id) => Snapshot::is_id(id) && point.snapshot.id.starts_with(&id.to_ascii_lowercase()),
         PointChoice::Newest { before } => {
             own.is_none_or(|own| *own == point.repository)
                 && point.snapshot.time <= before.unwrap_or(now + MAX_CLOCK_SKEW)
         }
-    };
-    points.iter().rfind(is_match)
+    }
 }
 
 /// Fails if another claim with the volume's name has a later backup than the volume itself. In a cluster that was
@@ -150,6 +158,7 @@ impl Restore {
                 backup: Some(self.point.stored().into()),
             },
             node_name: Some(self.node.clone()),
+            group: None,
             overwrite,
             cancel: false,
             ttl_seconds_after_finished: TTL_SECONDS,
@@ -157,16 +166,9 @@ impl Restore {
     }
 
     pub(super) fn describe(&self, pods: &[Pod], placement: &Placement, now: Timestamp) -> String {
-        let snapshot = &self.point.snapshot;
         let node = &self.node;
-        let mut lines = vec![format!(
-            "{}: restore backup {} from {:.0} ({}, {}) on {node}",
-            self.claim(),
-            snapshot.short_id(),
-            snapshot.time,
-            format::age(snapshot.time, now),
-            format::size(self.point.volume.used_bytes),
-        )];
+        let heading = describe_backup(&self.claim(), &self.point.stored(), now);
+        let mut lines = vec![format!("{heading} on {node}")];
         match &self.target {
             Target::New(_) => lines.push(format!(
                 "creates the claim, with {} of StorageClass {}, and without labels or annotations",
@@ -174,6 +176,12 @@ impl Restore {
                 self.point.volume.class
             )),
             Target::Existing(volume) => {
+                if volume.repository != self.point.repository {
+                    lines.push(format!(
+                        "the backup is of another claim with this name, {}",
+                        self.point.repository
+                    ));
+                }
                 lines.extend(describe_old_data(volume, node, placement));
                 let existing_data = existing_data(&volume.object, node, now);
                 let deleted = pods.iter().filter(|pod| must_delete(pod, node, existing_data));
@@ -184,7 +192,17 @@ impl Restore {
     }
 }
 
-fn describe_deletion(pod: &Pod) -> String {
+pub(super) fn describe_backup(claim: &ClaimName, backup: &StoredBackup, now: Timestamp) -> String {
+    let time = backup.time.0;
+    let age = format::age(time, now);
+    let size = format::size(backup.size_bytes);
+    format!(
+        "{claim}: restore backup {:.8} from {time:.0} ({age}, {size})",
+        backup.id
+    )
+}
+
+pub(super) fn describe_deletion(pod: &Pod) -> String {
     let name = pod.name();
     match pod.controller() {
         Some(_) => format!("deletes the pod {name}; its replacement waits for the data"),
@@ -296,6 +314,7 @@ mod tests {
         let request = pending.map(|existing_data| RestoreRequest {
             id: "1".into(),
             repository: repository("own").to_string(),
+            location: None,
             snapshot: "a".into(),
             taken_at: hour(1),
             bytes: 1,

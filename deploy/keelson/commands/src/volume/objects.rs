@@ -1,0 +1,52 @@
+//! The backups of a namespace as its VolumeBackups describe them, for a user who cannot read the repositories.
+
+use anyhow::Result;
+use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec};
+use keelson_host::backups::claims::ClaimName;
+use keelson_host::backups::repositories::Repositories;
+use keelson_host::cluster::api::{ApiClient, status_code};
+use volume_backup::RepositoryPath;
+
+#[derive(Clone, Debug)]
+pub(super) struct ListedBackup {
+    /// Of the VolumeBackup.
+    pub name: String,
+    pub claim: String,
+    pub is_kept: bool,
+    pub backup: StoredBackup,
+}
+
+impl ListedBackup {
+    pub(super) fn is_of(&self, claim_uid: &str) -> bool {
+        let repository = self.backup.repository.parse::<RepositoryPath>();
+        self.backup.location_name.is_none() && repository.is_ok_and(|it| it.uid == claim_uid)
+    }
+}
+
+/// `None` for a user who is not an administrator.
+pub(super) fn repositories(api: &ApiClient) -> Result<Option<Repositories>> {
+    match Repositories::of_cluster(api) {
+        Err(error) if status_code(&error) == Some(403) => Ok(None),
+        repositories => repositories.map(Some),
+    }
+}
+
+/// Oldest first.
+pub(super) async fn list(api: &ApiClient, namespace: &str) -> Result<Vec<ListedBackup>> {
+    let objects = api.list_custom::<VolumeBackupSpec>(namespace).await?;
+    let mut listed = Vec::from_iter(objects.into_iter().filter_map(|object| {
+        Some(ListedBackup {
+            name: object.metadata.name?,
+            claim: object.spec.claim_name,
+            is_kept: object.status.summary.conditions.is_true("Kept"),
+            backup: object.status.backup?,
+        })
+    }));
+    listed.sort_by_key(|it| it.backup.time);
+    Ok(listed)
+}
+
+/// `None` if the claim does not exist.
+pub(super) async fn claim_uid(api: &ApiClient, claim: &ClaimName) -> Result<Option<String>> {
+    Ok(claim.get(api).await?["metadata"]["uid"].as_str().map(String::from))
+}
