@@ -32,6 +32,12 @@ pub const CREDENTIALS_KEY: &str = "credentials";
 pub struct Settings {
     pub destination: Destination,
     pub interval_seconds: u64,
+    /// The backup times, as in a CronJob. They replace the interval.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// The IANA time zone of `schedule`. The default is UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
     /// Of all uploads of one node together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload_bytes_per_second: Option<u64>,

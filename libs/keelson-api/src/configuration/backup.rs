@@ -91,6 +91,15 @@ pub struct VolumeBackupSettings {
     /// Time between the backups of a volume.
     #[schemars(extend("format" = "go-duration"))]
     pub interval: String,
+    /// The backup times, as in a CronJob, instead of `interval`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// The IANA time zone of `schedule`. The default is UTC.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
+    /// Bytes per second that each node may upload, as a quantity such as `10Mi`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upload_limit: Option<String>,
     /// How long every backup is kept.
     #[schemars(extend("format" = "go-duration"))]
     pub keep_all_for: String,
@@ -106,6 +115,9 @@ impl Default for VolumeBackupSettings {
     fn default() -> Self {
         Self {
             interval: "24h".into(),
+            schedule: None,
+            time_zone: None,
+            upload_limit: None,
             keep_all_for: "48h".into(),
             keep_for: "720h".into(),
             s3_key: None,
@@ -138,6 +150,12 @@ fn duration(text: &str) -> Duration {
 impl VolumeBackupSettings {
     pub fn interval(&self) -> Duration {
         duration(&self.interval)
+    }
+
+    /// `None` if the limit is unset or invalid.
+    pub fn upload_bytes_per_second(&self) -> Option<u64> {
+        let limit: api::quantity::Quantity = self.upload_limit.as_ref()?.parse().ok()?;
+        limit.as_i64().try_into().ok()
     }
 
     pub fn retention(&self) -> Retention {

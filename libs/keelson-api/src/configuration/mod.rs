@@ -113,6 +113,11 @@ impl ClusterConfig {
         {
             return 2;
         }
+        if let Some(volumes) = self.volume_backups()
+            && (volumes.schedule.is_some() || volumes.time_zone.is_some() || volumes.upload_limit.is_some())
+        {
+            return 2;
+        }
         let groups = self.node_groups.iter().map(|group| &group.kubelet);
         let sections = groups
             .chain(self.hosts.iter().map(|host| &host.kubelet))

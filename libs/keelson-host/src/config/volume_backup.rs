@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 pub use keelson_api::configuration::backup::{Retention, VolumeBackupSettings};
+use time_formats::schedule::Schedule;
 use volume_backup::secrets::Settings;
 use volume_backup::{Destination, S3Destination};
 
@@ -11,8 +14,16 @@ use super::backup::{DEFAULT_BACKUP_DIR, S3Url};
 use super::rules::Problems;
 
 /// Below the location of the cluster's backups.
-const SUBDIRECTORY: &str = "volumes";
+pub const SUBDIRECTORY: &str = "volumes";
 const MIN_INTERVAL: Duration = Duration::from_secs(60);
+/// restic counts in KiB, and a node's uploads share the limit.
+const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 64 << 10;
+
+/// The prefix of the cluster's backups: empty, or with a final slash.
+pub fn parent_prefix(s3: &S3Destination) -> &str {
+    let prefix = s3.prefix.trim_end_matches('/');
+    prefix.strip_suffix(SUBDIRECTORY).unwrap_or(&s3.prefix)
+}
 
 /// With the key in `s3Config`.
 pub fn backup_destination(config: &ClusterConfig) -> Option<Destination> {
@@ -49,6 +60,9 @@ pub fn node_backup_settings(config: &ClusterConfig) -> Option<Settings> {
     Some(Settings {
         destination,
         interval_seconds: volumes.interval().as_secs(),
+        schedule: volumes.schedule.clone(),
+        time_zone: volumes.time_zone.clone(),
+        upload_bytes_per_second: volumes.upload_bytes_per_second(),
     })
 }
 
@@ -76,10 +90,66 @@ pub(super) fn check(config: &ClusterConfig, problems: &mut Problems) {
         "backup.volumes.interval",
         "expected at least 1m",
     );
+    check_schedule_and_limit(volumes, problems);
     let retention = volumes.retention();
     problems.require(
         retention.daily >= retention.all.max(volumes.interval()),
         "backup.volumes.keepFor",
         "expected at least interval and keepAllFor",
     );
+}
+
+fn check_schedule_and_limit(volumes: &VolumeBackupSettings, problems: &mut Problems) {
+    if let Some(text) = &volumes.schedule {
+        let schedule = Schedule::parse(text, TimeZone::UTC).ok();
+        let first = schedule.and_then(|schedule| schedule.next(Timestamp::UNIX_EPOCH));
+        problems.require(
+            first.is_some() && !text.contains("TZ=") && !text.starts_with("@every"),
+            "backup.volumes.schedule",
+            "expected the five fields of a CronJob's schedule, such as \"30 2 * * *\"",
+        );
+    }
+    if let Some(zone) = &volumes.time_zone {
+        problems.require(
+            volumes.schedule.is_some() && TimeZone::get(zone).is_ok(),
+            "backup.volumes.timeZone",
+            "expected an IANA name such as Europe/Berlin, together with schedule",
+        );
+    }
+    problems.require(
+        volumes.upload_limit.is_none() || volumes.upload_bytes_per_second() >= Some(MIN_UPLOAD_BYTES_PER_SECOND),
+        "backup.volumes.uploadLimit",
+        "expected a quantity of at least 64Ki",
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn schedule_and_upload_limit_are_checked_and_kept_from_older_nodes() {
+        for (volumes, is_valid, level) in [
+            (json!({}), true, 1),
+            (json!({"schedule": "30 2 * * *", "timeZone": "UTC"}), true, 2),
+            (json!({"schedule": "0 0 30 2 *"}), false, 2),
+            (json!({"schedule": "@every 1s"}), false, 2),
+            (json!({"schedule": "@daily", "timeZone": "Nowhere"}), false, 2),
+            (json!({"timeZone": "UTC"}), false, 2),
+            (json!({"uploadLimit": "10Mi"}), true, 2),
+            (json!({"uploadLimit": "10m"}), false, 2),
+            (json!({"uploadLimit": "fast"}), false, 2),
+        ] {
+            let backup = json!({"folder": "/srv/backups", "passphrase": "secret", "volumes": volumes});
+            let config = ClusterConfig {
+                backup: serde_json::from_value(backup).unwrap(),
+                ..ClusterConfig::default()
+            };
+            let problems = format!("{:?}", crate::config::rules::check(&config));
+            assert_eq!(!problems.contains("backup.volumes"), is_valid, "{volumes}: {problems}");
+            assert_eq!(config.schema_level(), level, "{volumes}");
+        }
+    }
 }
