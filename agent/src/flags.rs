@@ -25,4 +25,7 @@ pub struct Flags {
     /// PEM CA bundle for verifying client certificates, reloaded when it changes.
     #[arg(long, default_value = "/etc/kubernetes/pki/ca.crt", value_name = "FILE")]
     pub(crate) client_ca_file: PathBuf,
+    /// Only list the volume backups of the cluster with this kubeconfig. Used by `keelson local up`.
+    #[arg(long, hide = true, value_name = "KUBECONFIG")]
+    pub(crate) local_cluster: Option<PathBuf>,
 }

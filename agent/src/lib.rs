@@ -4,6 +4,7 @@
 //! certificate. Everything else starts once [`identity`] has that certificate, and gets a [`Context`].
 
 mod applied_keys;
+mod backup_catalog;
 mod cluster_configuration;
 mod context;
 pub mod fencing;
@@ -17,13 +18,15 @@ mod operations;
 mod serving;
 pub mod volume_maintenance;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use client::Client;
 use daemon::{Shutdown, notify};
 use keelson_api::node_agent::NodeConfiguration;
-use keelson_host::node::{install, this_node};
+use keelson_host::cluster::api::ApiClient;
+use keelson_host::node::{install, rehearsal, this_node};
 use tokio::sync::watch;
 
 use crate::context::{Context, blocking};
@@ -42,6 +45,9 @@ pub fn main(flags: &Flags) -> ExitCode {
 }
 
 async fn run(flags: &Flags, shutdown: &Shutdown) -> Result<()> {
+    if let Some(kubeconfig) = &flags.local_cluster {
+        return run_in_local_cluster(kubeconfig, shutdown).await;
+    }
     notify::ready_with_watchdog(shutdown, WATCHDOG_SECONDS);
     let node = this_node().context("this host is not part of a cluster")?;
     if blocking("update the unit", legacy::update_unit).await {
@@ -67,12 +73,28 @@ async fn run(flags: &Flags, shutdown: &Shutdown) -> Result<()> {
     }
 }
 
+/// The nodes of `keelson local up` have no units, files or certificates for the agent to manage.
+async fn run_in_local_cluster(kubeconfig: &Path, shutdown: &Shutdown) -> Result<()> {
+    let target = client::Config::from_kubeconfig(kubeconfig)?.user_agent(NAME);
+    let client = Client::new(target.clone())?;
+    target.keep_current(&client, shutdown.clone());
+    let kubeconfig = kubeconfig.to_owned();
+    let connect = Box::new(move || ApiClient::from_kubeconfig(&kubeconfig));
+    backup_catalog::start(&client, connect, "local", shutdown);
+    std::future::pending().await
+}
+
 fn start_features(context: &Context, configuration: watch::Receiver<Option<NodeConfiguration>>) {
     node_agent::start(context, configuration);
     if context.node.raft_id.is_some() {
         operations::start(context);
         cluster_configuration::start(context);
         volume_maintenance::start(context);
+        // A rehearsal has another location, and must leave the original's alone.
+        if rehearsal::ensure_inactive().is_ok() {
+            let connect = Box::new(identity::rest_client);
+            backup_catalog::start(&context.client, connect, &context.node.name, &context.shutdown);
+        }
     }
     fencing::start(context);
     manifests::start(context);

@@ -5,6 +5,7 @@
 //! request with a field that a daemon does not know is left to a newer one, so the specs of requests deny unknown fields.
 
 pub mod backup_import;
+pub mod backup_location;
 pub mod backup_schedule;
 pub mod cluster_configuration;
 pub mod component;
@@ -31,6 +32,7 @@ pub const VERSION: &str = "v1";
 pub fn definitions() -> Vec<Value> {
     vec![
         backup_import::definition(),
+        backup_location::definition(),
         backup_schedule::definition(),
         cluster_configuration::definition(),
         node_agent::definition(),

@@ -11,6 +11,8 @@ use diagnosis::{Check, Health, Problem, Report, Scope};
 use jiff::Timestamp;
 use keelson_api::names::ENFORCE_DRA_AUTHORIZATION;
 use keelson_api::node_operation::Phase;
+use keelson_host::backups::catalog_report;
+use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::config_store::StoredConfig;
 use keelson_host::cluster::lease;
 use keelson_host::cluster::nodes::{self, ClusterNode};
@@ -243,6 +245,7 @@ async fn report_cluster(node_list: &mut NodeList, machine: &NodeDescription) -> 
                 + report_backups(node_list).await;
             if let Ok(api) = node_list.api() {
                 problems += super::volume::list::report_status(&api).await;
+                problems += report_backup_catalog(&api).await;
                 problems += super::fencing::report_status(&api).await;
             }
             report_dra_authorization(node_list).await;
@@ -486,6 +489,17 @@ fn report_store_usage(diagnosis: &Report) {
         let is_problem = usage.health == Health::Failing;
         report::set("datastore", json!({"problem": is_problem, "summary": usage.detail}));
     }
+}
+
+/// Reports what keeps VolumeBackups, BackupLocations and BackupImports from being up to date.
+async fn report_backup_catalog(api: &ApiClient) -> usize {
+    let problems = catalog_report::read(api).await;
+    let problems = problems.unwrap_or_else(|error| vec![format!("cannot read its state: {error:#}")]);
+    for problem in &problems {
+        output::line(format_args!("backup catalog: {}", output::single_line(problem)));
+    }
+    report::set("backupCatalog", json!({"problems": problems}));
+    problems.len()
 }
 
 /// Reports the state of the daily backups.

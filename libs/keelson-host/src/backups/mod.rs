@@ -1,11 +1,15 @@
 //! The backup location, and the repositories of local volumes in it.
 
+pub mod catalog_report;
 pub mod claims;
 mod destination;
+pub mod kept;
 pub mod maintenance;
+pub mod passphrase;
 pub mod repositories;
 pub mod s3;
 pub mod verification;
+pub mod volume_key;
 
 pub use destination::check_destination;
 

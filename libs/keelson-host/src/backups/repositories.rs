@@ -1,12 +1,16 @@
 //! The restic repositories in the backup location.
 
-use std::io::ErrorKind;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use keelson_api::volume_backup::{StoredBackup, VolumeMode};
+use jiff::Timestamp;
+use keelson_api::volume_backup::{BackupGroup, StoredBackup, VolumeMode};
 use tempfile::TempDir;
-use volume_backup::{Destination, RepositoryPath, Restic, ResticError, Snapshot, VolumeDescription};
+use volume_backup::{Destination, RepositoryPath, Restic, ResticError, Snapshot, VolumeDescription, process};
 
 use super::claims::ClaimName;
 use super::s3::{S3Client, S3Error};
@@ -21,6 +25,11 @@ use crate::system::{block_on, host, output};
 const SCRATCH_PARENT: &str = "/var/tmp";
 /// Has the form of a lock's key, in a repository that cannot exist.
 const ABSENT_LOCK: &str = "_/_/_/locks/access-check";
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_LISTING_BYTES: u64 = 64 << 20;
+/// Each costs a run of restic.
+const MAX_KEY_CHECKS: usize = 20;
+const ACCESS_MODES: [&str; 4] = ["ReadWriteOnce", "ReadWriteOncePod", "ReadWriteMany", "ReadOnlyMany"];
 
 /// A backup that can be restored.
 #[derive(Clone, Debug)]
@@ -31,8 +40,20 @@ pub struct RestorePoint {
 }
 
 impl RestorePoint {
+    fn all(repository: &RepositoryPath, snapshots: Vec<Snapshot>) -> Vec<Self> {
+        let point = |snapshot: Snapshot| {
+            Some(Self {
+                repository: repository.clone(),
+                volume: snapshot.volume()?,
+                snapshot,
+            })
+        };
+        snapshots.into_iter().filter_map(point).collect()
+    }
+
     pub fn stored(&self) -> StoredBackup {
-        StoredBackup {
+        let origin = self.snapshot.origin();
+        sanitized(StoredBackup {
             repository: self.repository.to_string(),
             id: self.snapshot.id.clone(),
             time: self.snapshot.time.into(),
@@ -41,8 +62,31 @@ impl RestorePoint {
             volume_mode: VolumeMode::new(self.volume.is_block),
             storage_class_name: self.volume.class.clone(),
             access_modes: vec![self.volume.access_mode.clone()],
-        }
+            location_name: None,
+            node_name: origin.node,
+            group: origin.group.map(|(id, size)| BackupGroup { id, size }),
+            inconsistent: origin.is_inconsistent,
+        })
     }
+}
+
+/// Replaces what a node has made up, and the API would refuse or a terminal would interpret.
+pub fn sanitized(mut backup: StoredBackup) -> StoredBackup {
+    backup.time.0 = backup.time.0.max(Timestamp::UNIX_EPOCH);
+    backup.size_bytes = backup.size_bytes.min(i64::MAX.unsigned_abs());
+    backup.capacity_bytes = backup.capacity_bytes.min(i64::MAX.unsigned_abs());
+    if !RepositoryPath::is_segment(&backup.storage_class_name) {
+        backup.storage_class_name.clear();
+    }
+    backup.access_modes.retain(|mode| ACCESS_MODES.contains(&mode.as_str()));
+    if backup.access_modes.is_empty() {
+        backup.access_modes.push(ACCESS_MODES[0].to_owned());
+    }
+    backup.node_name.take_if(|node| !RepositoryPath::is_segment(node));
+    backup
+        .group
+        .take_if(|group| group.id.len() != 16 || !Snapshot::is_id(&group.id) || i32::try_from(group.size).is_err());
+    backup
 }
 
 pub struct Repositories {
@@ -87,13 +131,92 @@ impl Repositories {
 
     pub fn all(&self) -> Result<Vec<RepositoryPath>> {
         let mut paths = Vec::new();
-        for namespace in self.subdirectories("")? {
-            for name in self.subdirectories(&format!("{namespace}/"))? {
+        for namespace in self.namespaces()? {
+            for name in self.claim_names(&namespace)? {
                 let namespace = namespace.clone();
                 paths.extend(self.of_claim(&ClaimName { namespace, name })?);
             }
         }
         Ok(paths)
+    }
+
+    pub fn destination(&self) -> &Destination {
+        &self.access.destination
+    }
+
+    pub fn namespaces(&self) -> Result<Vec<String>> {
+        self.subdirectories("")
+    }
+
+    pub fn claim_names(&self, namespace: &str) -> Result<Vec<String>> {
+        ensure!(
+            RepositoryPath::is_segment(namespace),
+            "{namespace:?} is not the name of a namespace"
+        );
+        self.subdirectories(&format!("{namespace}/"))
+    }
+
+    /// From the names of the repository's files, which needs neither restic nor the password.
+    pub fn snapshot_ids(&self, path: &RepositoryPath) -> Result<BTreeSet<String>> {
+        let mut names = match &self.access.destination {
+            Destination::Directory(directory) => {
+                list_directory(&Path::new(directory).join(format!("{path}/snapshots")), false)?
+            }
+            Destination::S3(s3) => {
+                let listed = block_on(s3_client(s3)?.list(&format!("{}{path}/snapshots/", s3.prefix)))?;
+                let files = listed.with_context(|| format!("cannot list {}", self.url(path)))?;
+                files.into_iter().map(|(name, _)| name).collect()
+            }
+        };
+        names.retain(|name| name.len() == 64 && Snapshot::is_id(name));
+        Ok(names.into_iter().collect())
+    }
+
+    /// Fails if there are repositories, and the key opens none of the first ones.
+    pub fn check_key(&self) -> Result<()> {
+        let mut outcome = Ok(());
+        let mut checks = 0;
+        for namespace in self.namespaces()? {
+            for name in self.claim_names(&namespace)? {
+                let namespace = namespace.clone();
+                for path in self.of_claim(&ClaimName { namespace, name })? {
+                    outcome = self.points_in_background(&path).map(drop);
+                    checks += 1;
+                    if outcome.is_ok() || checks == MAX_KEY_CHECKS {
+                        return outcome;
+                    }
+                }
+            }
+        }
+        outcome
+    }
+
+    /// For a daemon, in any order. A node can write a repository that takes restic any amount of time and memory, so
+    /// restic gets a deadline, and not the daemon's protection from the OOM killer. It takes no lock.
+    pub fn points_in_background(&self, path: &RepositoryPath) -> Result<Vec<RestorePoint>> {
+        let repository = self.open(path)?;
+        let mut command = repository.restic.command(&["snapshots", "--json", "--no-lock"]);
+        command.env("GOMAXPROCS", "1");
+        // SAFETY: nice, open, write and close are async-signal-safe, and a path this short is not allocated.
+        unsafe {
+            command.pre_exec(|| {
+                nix::libc::nice(19);
+                std::fs::write("/proc/self/oom_score_adj", "1000")
+            });
+        }
+        let start = Instant::now();
+        let mut watch = |_: u64| {
+            if start.elapsed() > BACKGROUND_TIMEOUT {
+                return Err(io::Error::other("restic did not list the backups within a minute"));
+            }
+            Ok(())
+        };
+        let output = process::run(command, BACKGROUND_TIMEOUT, &mut watch, |stdout| {
+            io::read_to_string(stdout.take(MAX_LISTING_BYTES))
+        });
+        let listed: Option<Vec<Snapshot>> = serde_json::from_str(&output.with_context(|| self.url(path))?)
+            .with_context(|| format!("{}: unexpected list of snapshots", self.url(path)))?;
+        Ok(RestorePoint::all(path, listed.unwrap_or_default()))
     }
 
     /// One for each claim that has had this name.
@@ -109,14 +232,7 @@ impl Repositories {
             Err(ResticError::NoRepository) => Vec::new(),
             snapshots => snapshots.with_context(|| self.url(path))?,
         };
-        let point = |snapshot: Snapshot| {
-            Some(RestorePoint {
-                repository: path.clone(),
-                volume: snapshot.volume()?,
-                snapshot,
-            })
-        };
-        Ok(snapshots.into_iter().filter_map(point).collect())
+        Ok(RestorePoint::all(path, snapshots))
     }
 
     /// Oldest first. A repository that cannot be read is an error only if it is `current`'s or the only one.
@@ -160,7 +276,7 @@ impl Repositories {
                     Path::new(directory).is_dir(),
                     "{directory} does not exist on this host; mount the shared storage of backup.folder"
                 );
-                list_directory(&Path::new(directory).join(parent))?
+                list_directory(&Path::new(directory).join(parent), true)?
             }
             Destination::S3(s3) => {
                 let prefix = format!("{}{parent}", s3.prefix);
@@ -174,8 +290,8 @@ impl Repositories {
     }
 }
 
-/// Leaves out symbolic links, which a node could have put there.
-fn list_directory(directory: &Path) -> Result<Vec<String>> {
+/// The subdirectories, or else the files. Leaves out symbolic links, which a node could have put there.
+pub(super) fn list_directory(directory: &Path, wants_directories: bool) -> Result<Vec<String>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(|| format!("cannot read {}", directory.display()))?,
@@ -183,7 +299,8 @@ fn list_directory(directory: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in entries {
         let entry = entry?;
-        if entry.file_type()?.is_dir() {
+        let kind = entry.file_type()?;
+        if (wants_directories && kind.is_dir()) || (!wants_directories && kind.is_file()) {
             names.extend(entry.file_name().into_string());
         }
     }
@@ -205,7 +322,7 @@ fn delete_directory(repository: &Path) -> Result<()> {
     Ok(())
 }
 
-fn s3_client(s3: &volume_backup::S3Destination) -> Result<S3Client> {
+pub(super) fn s3_client(s3: &volume_backup::S3Destination) -> Result<S3Client> {
     let settings = S3Settings {
         endpoint: s3.endpoint.clone(),
         region: s3.region.clone(),
@@ -309,6 +426,25 @@ mod tests {
             }
         });
         endpoint
+    }
+
+    #[test]
+    fn invented_tags_do_not_reach_the_api() {
+        let backup = sanitized(StoredBackup {
+            time: Timestamp::MIN.into(),
+            size_bytes: u64::MAX,
+            storage_class_name: "a\nb".into(),
+            access_modes: vec!["All".into()],
+            node_name: Some("\x1b[2J".into()),
+            group: Some(BackupGroup::default()),
+            ..StoredBackup::default()
+        });
+        let expected = StoredBackup {
+            size_bytes: i64::MAX.unsigned_abs(),
+            access_modes: vec!["ReadWriteOnce".into()],
+            ..StoredBackup::default()
+        };
+        assert_eq!(backup, expected);
     }
 
     #[test]

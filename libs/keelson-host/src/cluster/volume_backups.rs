@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use volume_backup::Destination;
 use volume_backup::secrets::{self, MASTER_KEY, SETTINGS_KEY, Settings};
 
-use super::api::ApiClient;
+use super::api::{ApiClient, percent_encode};
 use super::config_store::{SECRETS, random_hex};
 use crate::config::ClusterConfig;
 use crate::config::volume_backup::{backup_destination, node_backup_settings};
@@ -19,6 +19,7 @@ use crate::pki;
 /// A copy of the master key. Backups contain it as a plain file, so that volumes can be restored without Keelson.
 pub const KEY_FILE: &str = "/var/lib/keelson/cluster/volume-backups.key";
 
+#[derive(Clone, PartialEq, Eq)]
 pub struct VolumeBackupAccess {
     pub destination: Destination,
     pub master_key: String,
@@ -36,15 +37,35 @@ fn text_of(secret: &Value, key: &str) -> Option<String> {
 
 /// With the nodes' S3 key.
 pub async fn read(api: &ApiClient) -> Result<VolumeBackupAccess> {
+    let access = read_optional(api).await?;
+    access.context("volume backups are off; add backup.volumes to the cluster configuration")
+}
+
+/// `None` while volume backups are off.
+pub async fn read_optional(api: &ApiClient) -> Result<Option<VolumeBackupAccess>> {
     let secret = read_secret(api).await?;
-    let (settings, master_key) = text_of(&secret, SETTINGS_KEY)
-        .zip(text_of(&secret, MASTER_KEY))
-        .context("volume backups are off; add backup.volumes to the cluster configuration")?;
+    let Some((settings, master_key)) = text_of(&secret, SETTINGS_KEY).zip(text_of(&secret, MASTER_KEY)) else {
+        return Ok(None);
+    };
     // The parser's error could quote a secret.
     let settings: Option<Settings> = serde_json::from_str(&settings).ok();
     let settings = settings.context("the settings of volume backups are from a newer release; upgrade this host")?;
-    Ok(VolumeBackupAccess {
+    Ok(Some(VolumeBackupAccess {
         destination: settings.destination,
+        master_key,
+    }))
+}
+
+/// What keelson-agent has resolved a BackupLocation to.
+pub async fn read_location(api: &ApiClient, name: &str) -> Result<VolumeBackupAccess> {
+    let path = format!("{SECRETS}/{}{}", secrets::LOCATION_SECRET_PREFIX, percent_encode(name));
+    let secret = api.get_optional(&path).await?;
+    let destination = text_of(&secret, secrets::DESTINATION_KEY).and_then(|text| serde_json::from_str(&text).ok());
+    let (destination, master_key) = destination
+        .zip(text_of(&secret, MASTER_KEY))
+        .with_context(|| format!("the BackupLocation {name} does not exist or is not ready"))?;
+    Ok(VolumeBackupAccess {
+        destination,
         master_key,
     })
 }

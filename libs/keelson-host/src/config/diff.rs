@@ -77,7 +77,7 @@ pub fn losses(old: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
             ),
             (
                 location_of(old) != location_of(new),
-                "the existing backups of volumes stay in the old location, where `keelson volume restore` does not look",
+                "the existing backups of volumes stay in the old location, which becomes a read-only BackupLocation",
             ),
         ]),
         (None, _) => (),

@@ -10,12 +10,12 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use keelson_host::backups::passphrase::{AGE_MAGIC, Passphrase};
 use prost::Message;
 use proto::backup as pb;
 use serde::{Deserialize, Serialize};
 
 use super::files::BackupFile;
-use super::passphrase::{AGE_MAGIC, Passphrase};
 use super::store::{SnapshotSummary, SnapshotVerifier};
 
 /// The first file of an archive.

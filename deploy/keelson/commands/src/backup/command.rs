@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
+use keelson_host::backups::passphrase::Passphrase;
 use keelson_host::node::rehearsal;
 use keelson_host::system::output;
 use time::OffsetDateTime;
@@ -10,7 +11,6 @@ use time::format_description::well_known::Rfc3339;
 
 use super::archive::{self, BackupContents};
 use super::configured;
-use super::passphrase::Passphrase;
 use super::s3::{self, S3Arguments};
 use super::schedule::{self, EnableArguments};
 use super::take::{BackupJob, TakeArguments, default_folder, list_local, take_backup};

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 pub use keelson_host::backups::check_destination;
 use keelson_host::backups::maintenance;
+use keelson_host::backups::passphrase::Passphrase;
 use keelson_host::backups::s3::read_settings;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::{nodes, volume_backups};
@@ -14,7 +15,6 @@ use keelson_host::config::backup::BackupSettings;
 use keelson_host::node::{rehearsal, services};
 use keelson_host::system::{block_on, output};
 
-use super::passphrase::Passphrase;
 use super::record;
 use super::s3::S3Folder;
 use super::schedule;

@@ -9,7 +9,6 @@ mod archive;
 mod command;
 pub(crate) mod configured;
 mod files;
-mod passphrase;
 pub(crate) mod record;
 mod rehearse;
 mod restore;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
+use keelson_host::backups::passphrase::Passphrase;
 use keelson_host::backups::{SERVICE, runs_in};
 use keelson_host::config::arguments;
 use keelson_host::node;
@@ -12,7 +13,6 @@ use keelson_host::node::services::{BACKUP_TIMER, BACKUP_TIMER_MARK};
 use keelson_host::pki;
 use keelson_host::system::{block_on, host, output};
 
-use super::passphrase::Passphrase;
 use super::record::{self, BackupRecord};
 use super::s3::S3Arguments;
 use super::{configured, take};

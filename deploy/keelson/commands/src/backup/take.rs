@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use client::{Client, Config};
+use keelson_host::backups::passphrase::Passphrase;
 use keelson_host::cluster::api::{self, ApiClient};
 use keelson_host::cluster::nodes;
 use keelson_host::config::backup::DEFAULT_BACKUP_DIR;
@@ -21,7 +22,6 @@ use proto::backup::backup_client::BackupClient;
 use time::OffsetDateTime;
 
 use super::archive::{self, BackupContents, BackupWriter, ControlPlanePeer};
-use super::passphrase::Passphrase;
 use super::s3::{S3Arguments, S3Folder};
 use super::store::{SnapshotSummary, SnapshotVerifier};
 use super::{files, retention, schedule};

@@ -1,6 +1,7 @@
 //! The Keelson daemons of a local node: their configuration files, kubeconfigs and command lines.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -59,6 +60,16 @@ pub fn prepare_runtime(cluster: &LocalCluster, node: &LocalNode, support: &Runti
         name: "containerd",
         program,
         arguments: vec!["--config".into(), path.into()],
+    })
+}
+
+/// The part of keelson-agent that a local cluster has a use for: the list of its volume backups.
+pub fn agent(cluster: &LocalCluster) -> Result<DaemonSpec> {
+    let arguments = ["config", "agent", "--local-cluster"].map(OsString::from);
+    Ok(DaemonSpec {
+        name: "keelson-agent",
+        program: std::env::current_exe().context("cannot find the path of the keelson binary")?,
+        arguments: arguments.into_iter().chain([cluster.kubeconfig().into()]).collect(),
     })
 }
 

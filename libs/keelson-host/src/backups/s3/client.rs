@@ -133,10 +133,7 @@ impl S3Client {
     pub async fn put(&self, key: &str, mut file: File) -> Result<()> {
         let credentials = Some(&self.credentials);
         if file.metadata()?.len() <= PART_BYTES {
-            return self
-                .send(self.bucket.put_object(credentials, key), read_part(&mut file)?)
-                .await
-                .map(drop);
+            return self.put_small(key, read_part(&mut file)?).await;
         }
         let response = self
             .send(self.bucket.create_multipart_upload(credentials, key), Bytes::new())
@@ -153,6 +150,11 @@ impl S3Client {
                 .await;
         }
         outcome
+    }
+
+    pub async fn put_small(&self, key: &str, content: Bytes) -> Result<()> {
+        let action = self.bucket.put_object(Some(&self.credentials), key);
+        self.send(action, content).await.map(drop)
     }
 
     async fn put_parts(&self, key: &str, upload: &str, mut file: File) -> Result<()> {

@@ -45,8 +45,17 @@ impl Passphrase {
     }
 
     pub fn decrypt<R: Read>(&self, input: R) -> Result<StreamReader<R>> {
+        self.decrypt_within(input, MAX_WORK_FACTOR)
+    }
+
+    /// Only what Keelson has encrypted, so that a file in another cluster's bucket cannot exhaust a daemon's memory.
+    pub(super) fn decrypt_own<R: Read>(&self, input: R) -> Result<StreamReader<R>> {
+        self.decrypt_within(input, WORK_FACTOR)
+    }
+
+    fn decrypt_within<R: Read>(&self, input: R, max_work_factor: u8) -> Result<StreamReader<R>> {
         let mut identity = Identity::new(self.0.clone());
-        identity.set_max_work_factor(MAX_WORK_FACTOR);
+        identity.set_max_work_factor(max_work_factor);
         let decryptor = Decryptor::new(input)?;
         ensure!(
             decryptor.is_scrypt(),
