@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use keelson_api::backup_schedule::PeriodRetention;
 use keelson_host::config::volume_backup::Retention;
 use volume_backup::Snapshot;
 
@@ -32,6 +35,40 @@ pub(super) fn expired(snapshots: &[Snapshot], retention: Retention, now: Timesta
         age.is_positive() && age.unsigned_abs() > limit
     };
     ours().filter(|snapshot| is_expired(snapshot)).collect()
+}
+
+/// The most that a BackupSchedule can ask for.
+pub(super) const LONGEST: PeriodRetention = PeriodRetention {
+    hourly: 168,
+    daily: 366,
+    weekly: 106,
+    monthly: 120,
+};
+
+/// The IDs of the first backups of the latest periods that have one. `snapshots` are sorted by time.
+pub(super) fn first_of_periods<'a>(
+    snapshots: &'a [Snapshot],
+    periods: PeriodRetention,
+    zone: &TimeZone,
+    now: Timestamp,
+) -> BTreeSet<&'a str> {
+    let rules: [(u32, fn(DateTime) -> (i16, i16, i8)); 4] = [
+        (periods.hourly, |time| (time.year(), time.day_of_year(), time.hour())),
+        (periods.daily, |time| (time.year(), time.day_of_year(), 0)),
+        (periods.weekly, |time| {
+            let week = time.date().iso_week_date();
+            (week.year(), 0, week.week())
+        }),
+        (periods.monthly, |time| (time.year(), 0, time.month())),
+    ];
+    let counts = |snapshot: &&Snapshot| snapshot.volume().is_some() && snapshot.time <= now;
+    let mut ids = BTreeSet::new();
+    for (count, period_of) in rules {
+        let mut firsts = Vec::from_iter(snapshots.iter().filter(counts));
+        firsts.dedup_by_key(|snapshot| period_of(zone.to_datetime(snapshot.time)));
+        ids.extend(firsts.into_iter().rev().take(count as usize).map(|it| it.id.as_str()));
+    }
+    ids
 }
 
 #[cfg(test)]
@@ -83,6 +120,30 @@ mod tests {
             let expired = expired(&snapshots, RETENTION, hour(now));
             let ids = Vec::from_iter(expired.iter().map(|snapshot| snapshot.id.as_str()));
             assert_eq!(ids, expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn first_backup_of_each_period_stays() {
+        // Hour 0 is on a Thursday, 96 begins a week, and 744 a month.
+        let snapshots = [0, 23, 24, 95, 96, 97, 744, 745, 9000].map(snapshot);
+        for ([hourly, daily, weekly, monthly], offset, expected) in [
+            ([0, 0, 0, 0], 0, &[][..]),
+            ([2, 0, 0, 0], 0, &["744", "745"]),
+            ([0, 3, 0, 0], 0, &["744", "95", "96"]),
+            ([0, 0, 9, 0], 0, &["0", "744", "96"]),
+            ([0, 0, 9, 0], 1, &["0", "744", "95"]),
+            ([1, 0, 0, 2], 0, &["0", "744", "745"]),
+        ] {
+            let periods = PeriodRetention {
+                hourly,
+                daily,
+                weekly,
+                monthly,
+            };
+            let zone = TimeZone::fixed(jiff::tz::offset(offset));
+            let ids = first_of_periods(&snapshots, periods, &zone, hour(800));
+            assert_eq!(Vec::from_iter(ids), expected, "{periods:?} {offset}");
         }
     }
 

@@ -5,8 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use api::Object as _;
+use api::core::v1::{Namespace, PersistentVolumeClaim};
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use keelson_api::backup_schedule::{BackupScheduleSpec, PeriodRetention};
 use keelson_host::backups::claims::LocalVolume;
+use keelson_host::backups::kept;
 use keelson_host::backups::repositories::Repositories;
 use keelson_host::backups::verification::{self, Depth};
 use keelson_host::cluster::api::ApiClient;
@@ -119,6 +124,11 @@ impl Maintenance<'_> {
             }
             outcome => outcome.err(),
         };
+        let deleted = match self.retention.filter(|_| damage.is_none()) {
+            Some(retention) => self.delete_expired(&repository.restic, &volume.repository, retention),
+            None => Ok(0),
+        };
+        // After the deletion, because this makes the catalog list the repository.
         match verification::record(self.api, volume, damage.as_ref()) {
             Err(error) if keelson_host::cluster::api::is_not_found(&error) => (),
             recorded => recorded?,
@@ -127,10 +137,7 @@ impl Maintenance<'_> {
             output::line(format_args!("{}: verification failed: {error}", volume.claim()));
             return Ok(());
         }
-        let deleted = match self.retention {
-            Some(retention) => self.delete_expired(&repository.restic, &volume.repository, retention)?,
-            None => 0,
-        };
+        let deleted = deleted?;
         output::line(format_args!(
             "{}: verified, {deleted} old backup(s) deleted",
             volume.claim()
@@ -140,8 +147,18 @@ impl Maintenance<'_> {
 
     fn delete_expired(&self, restic: &Restic, path: &RepositoryPath, retention: Retention) -> Result<usize> {
         let snapshots = restic.snapshots()?;
-        let expired = retention::expired(&snapshots, retention, Timestamp::now());
+        let now = Timestamp::now();
+        let mut expired = retention::expired(&snapshots, retention, now);
         if expired.is_empty() || self.is_being_restored(path)? {
+            return Ok(0);
+        }
+        for (periods, zone) in self.periods(path).context("cannot read its BackupSchedules")? {
+            let staying = retention::first_of_periods(&snapshots, periods, &zone, now);
+            expired.retain(|snapshot| !staying.contains(snapshot.id.as_str()));
+        }
+        let kept = self.kept_ids(path)?;
+        expired.retain(|snapshot| !kept.contains(&snapshot.id));
+        if expired.is_empty() {
             return Ok(0);
         }
         for batch in expired.chunks(MAX_FORGOTTEN_PER_CALL) {
@@ -151,6 +168,44 @@ impl Maintenance<'_> {
         }
         restic.without_stale_locks(|| restic.output(&["prune", "--quiet"], TRANSFER_STALL_LIMIT))?;
         Ok(expired.len())
+    }
+
+    /// Read just before each deletion, because a run takes hours.
+    fn kept_ids(&self, path: &RepositoryPath) -> Result<BTreeSet<String>> {
+        let marks = kept::list(self.repositories.destination(), &path.namespace)?;
+        let own = marks.into_iter().filter(|(repository, _)| repository == path);
+        Ok(own.map(|(_, id)| id).collect())
+    }
+
+    /// What the BackupSchedules of the repository's claim keep.
+    fn periods(&self, path: &RepositoryPath) -> Result<Vec<(PeriodRetention, TimeZone)>> {
+        let schedules = block_on(self.api.list_custom::<BackupScheduleSpec>(&path.namespace))??;
+        // After the schedules, which may have vanished with the namespace.
+        let namespace_path = format!("/api/v1/namespaces/{}", path.namespace);
+        let namespace = block_on(self.api.get_object::<Namespace>(&namespace_path))??;
+        let claim_path = format!("{namespace_path}/persistentvolumeclaims/{}", path.claim);
+        let claim = block_on(self.api.get_object::<PersistentVolumeClaim>(&claim_path))??;
+        if namespace.is_none_or(|namespace| namespace.metadata.deletion_timestamp.is_some())
+            || claim.is_none_or(|claim| claim.uid() != path.uid)
+        {
+            return Ok(vec![(retention::LONGEST, TimeZone::UTC)]);
+        }
+        let mut periods = Vec::new();
+        for schedule in &schedules {
+            if let Some(fault) = &schedule.fault {
+                bail!("{}: {fault}", schedule.name());
+            }
+            if schedule.spec.covers(&path.claim) {
+                // A tenant's typo must neither stop the maintenance nor shorten the retention.
+                let zone = schedule
+                    .spec
+                    .time_zone
+                    .as_deref()
+                    .and_then(|name| TimeZone::get(name).ok());
+                periods.push((schedule.spec.retention, zone.unwrap_or(TimeZone::UTC)));
+            }
+        }
+        Ok(periods)
     }
 
     /// A restore takes no lock.
@@ -201,6 +256,9 @@ impl Maintenance<'_> {
     }
 
     fn remove_if_ours(&self, path: &RepositoryPath) -> Result<()> {
+        if !self.kept_ids(path)?.is_empty() {
+            return Ok(());
+        }
         match self.repositories.open(path)?.restic.probe() {
             // An earlier cluster may have used the same location.
             Err(ResticError::WrongPassword | ResticError::NoRepository) => return Ok(()),
