@@ -1,6 +1,7 @@
 //! `keelson volume`: persistent volumes and their data.
 
 mod backup;
+mod files;
 mod format;
 pub(super) mod list;
 mod moves;
@@ -37,6 +38,10 @@ enum VolumeCommand {
     },
     /// Restore a claim from a backup, in place or as a new claim, or restore all lost volumes.
     Restore(restore::RestoreArguments),
+    /// List a directory in a backup of a claim.
+    Files(files::FileArguments),
+    /// Write a file from a backup of a claim to standard output, or a directory as a tar archive.
+    Cat(files::FileArguments),
     /// Read all backups of a claim, and check that they are intact.
     Verify {
         /// The PersistentVolumeClaim, as NAMESPACE/NAME or NAME.
@@ -57,6 +62,8 @@ pub fn run(arguments: &VolumeArguments) -> Result<()> {
         VolumeCommand::Backup { claim } => backup::back_up_now(&api()?, claim),
         VolumeCommand::Backups { claim } => backup::list(&api()?, claim.as_deref()),
         VolumeCommand::Restore(arguments) => restore::run(&api()?, arguments),
+        VolumeCommand::Files(arguments) => files::list(&api()?, arguments),
+        VolumeCommand::Cat(arguments) => files::cat(&api()?, arguments),
         VolumeCommand::Verify { claim } => verify::run(&api()?, claim),
         VolumeCommand::List(arguments) => block_on(list::run(&api()?, arguments))?,
         VolumeCommand::Maintain => keelson_agent::volume_maintenance::run(),
