@@ -1,4 +1,4 @@
-//! Keeps the VolumeBackups and VolumeRestores of a tenant within its namespace, whatever its roles there allow.
+//! Keeps the VolumeBackups, VolumeRestores and SetAsideVolumes of a tenant within its namespace, whatever its roles there allow.
 //!
 //! An administrator is whoever can get the key of all repositories, and so can read every backup anyway.
 
@@ -17,6 +17,7 @@ const SECRET: &str = "keelson-volume-backups";
 const AGENTS: &str = "keelson:control-plane-agents";
 const BACKUPS: &str = "volumebackups";
 const RESTORES: &str = "volumerestores";
+const SET_ASIDE: &str = "setasidevolumes";
 /// Of one kind in a namespace. The controller polls each.
 const MAX_UNFINISHED: usize = 100;
 /// In a namespace. They never expire.
@@ -44,6 +45,7 @@ impl Write<'_> {
         match self.resource {
             // A restore trusts it.
             _ if !self.subresource.is_empty() => Some(("status", "leave it to the controllers")),
+            SET_ASIDE if self.old.is_none() => Some(("creating it", "leave that to the controllers")),
             BACKUPS if self.sets("existingID") => Some(("spec.existingID", "ask for a BackupImport")),
             BACKUPS if self.sets("unthrottled") => Some(("spec.unthrottled", "leave it out")),
             RESTORES if names_repository => Some(("spec.source.backup", "use spec.source.volumeBackupName")),
@@ -82,7 +84,9 @@ impl Write<'_> {
 impl AdmissionPlugin for VolumeBackupAccess {
     fn applies(&self, request: &AdmissionRequest<'_>) -> bool {
         let attributes = request.attributes;
-        writes(request) && attributes.group == keelson_api::GROUP && matches!(&*attributes.resource, BACKUPS | RESTORES)
+        writes(request)
+            && attributes.group == keelson_api::GROUP
+            && matches!(&*attributes.resource, BACKUPS | RESTORES | SET_ASIDE)
     }
 
     async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
@@ -149,6 +153,9 @@ mod tests {
                 Some(json!({})),
                 "spec.unthrottled",
             ),
+            (SET_ASIDE, "", json!({}), None, "creating it"),
+            (SET_ASIDE, "status", json!({}), Some(json!({})), "status"),
+            (SET_ASIDE, "", json!({"deleteData": true}), Some(json!({})), ""),
             (RESTORES, "", named.clone(), None, ""),
             (RESTORES, "status", named.clone(), Some(named), "status"),
             (RESTORES, "", any.clone(), None, "spec.source.backup"),

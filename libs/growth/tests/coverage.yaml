@@ -147,6 +147,7 @@ annotations:
   - keelson.dev/problem
   - keelson.dev/process
   - keelson.dev/provisions-nfs
+  - keelson.dev/previous-nodes
   - keelson.dev/reboot
   - keelson.dev/release
   - keelson.dev/request

@@ -16,7 +16,9 @@ pub mod names;
 pub mod node_agent;
 pub mod node_operation;
 mod schema;
+pub mod set_aside_volume;
 pub mod volume_backup;
+pub mod volume_inventory;
 pub mod volume_move;
 pub mod volume_operation;
 pub mod volume_restore;
@@ -37,7 +39,9 @@ pub fn definitions() -> Vec<Value> {
         cluster_configuration::definition(),
         node_agent::definition(),
         node_operation::definition(),
+        set_aside_volume::definition(),
         volume_backup::definition(),
+        volume_inventory::definition(),
         volume_move::definition(),
         volume_restore::definition(),
         volume_task::definition(),

@@ -118,7 +118,9 @@ pub const BACKUP_VERIFICATION_ANNOTATION: &str = "keelson.dev/backup-verificatio
 pub const RESTORE_ANNOTATION: &str = "keelson.dev/restore";
 /// Annotation on a PersistentVolume: a new value asks its kubelet for a backup now.
 pub const BACKUP_REQUEST_ANNOTATION: &str = "keelson.dev/backup-request";
-/// Annotation on a Node: its kubelet can restore volumes.
+/// Annotation on a PersistentVolume: the nodes from which a restore has taken it, separated by commas.
+pub const PREVIOUS_NODES_ANNOTATION: &str = "keelson.dev/previous-nodes";
+/// Annotation on a Node: its kubelet can restore volumes. With the value `undo`, it keeps the data that it replaces.
 ///
 /// An older one would mount the data that is being replaced.
 pub const RESTORES_VOLUMES_ANNOTATION: &str = "keelson.dev/restores-volumes";

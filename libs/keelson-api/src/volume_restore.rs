@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::definition::Definition;
+use crate::set_aside_volume::SetAsideVolumeStatus;
 use crate::volume_backup::{StoredBackup, VolumeMode};
 use crate::volume_operation::{Summary, VolumeOperation};
 use crate::{Time, is_default};
@@ -13,7 +14,7 @@ use crate::{Time, is_default};
 pub(crate) fn definition() -> Value {
     let definition = Definition {
         description: "VolumeRestore creates a PersistentVolumeClaim from a backup of a local volume, or replaces the \
-            data of an existing one. Pods wait until the data is complete.",
+            data of an existing one with a backup or a SetAsideVolume. Pods wait until the data is complete.",
         is_namespaced: true,
         columns: &[
             ("Claim", "string", ".spec.claimName"),
@@ -89,7 +90,7 @@ pub struct VolumeRestoreSpec {
     /// size, class and modes of the backup.
     #[schemars(length(min = 1, max = 253))]
     pub claim_name: String,
-    /// The backup.
+    /// The data.
     pub source: RestoreSource,
     /// The node for the data. The default is the node of the claim's volume, or for a new claim that of the volume that
     /// was backed up, or else one where its pods can run. The claim's pods on other nodes are deleted, by force if their
@@ -129,7 +130,10 @@ pub struct RestoreGroup {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
-    {"rule": "has(self.volumeBackupName) != has(self.backup)", "message": "set either volumeBackupName or backup"},
+    {
+        "rule": "[has(self.volumeBackupName), has(self.backup), has(self.setAsideVolumeName)].exists_one(isSet, isSet)",
+        "message": "set either volumeBackupName or backup or setAsideVolumeName",
+    },
 ]))]
 pub struct RestoreSource {
     /// A VolumeBackup in the same namespace that has succeeded.
@@ -140,6 +144,10 @@ pub struct RestoreSource {
     /// namespace, so it requires the permission to get the Secret `kube-system/keelson-volume-backups`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub backup: Option<BackupSource>,
+    /// A SetAsideVolume of the same claim, to switch back to. If it is on another node, `nodeName` must name that node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 63), regex(pattern = "^[a-z0-9-]+$"))]
+    pub set_aside_volume_name: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -210,8 +218,12 @@ pub struct Overwrite {
     /// The restore does not start after this time, and deletes no data that has changed after it, so an old manifest or
     /// a restored cluster does no harm. At most 24 hours after the object's creation.
     pub not_after: Time,
-    /// Allows deleting the data that the volume has on its node. Without it, the restore is possible only on another
-    /// node, which leaves that data where it is, or if the node has lost the data.
+    /// Allows replacing the data that the volume has on its node, which keeps it for 7 days as a SetAsideVolume. Of
+    /// these, a volume keeps the oldest and the two newest. Without this or `deleteData`, the restore is possible only
+    /// on another node, which leaves that data where it is, or if the node has lost the data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keep_data: bool,
+    /// Like `keepData`, but also allows a kubelet of release 0.3.0, which deletes that data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub delete_data: bool,
     /// Refuses a claim with another UID.
@@ -241,6 +253,9 @@ pub struct VolumeRestoreStatus {
     /// The backup that `spec.source` refers to.
     #[serde(skip_serializing_if = "is_default")]
     pub backup: Option<StoredBackup>,
+    /// The SetAsideVolume that `spec.source` refers to.
+    #[serde(skip_serializing_if = "is_default")]
+    pub set_aside_volume: Option<SetAsideVolumeStatus>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -7,6 +7,7 @@ pub mod legacy;
 pub mod moves;
 pub mod nfs;
 pub mod restore;
+pub mod set_aside;
 pub mod state;
 pub mod task;
 

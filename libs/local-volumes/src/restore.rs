@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::{JsonAnnotation, Progress};
 
 /// kube-controller-manager writes it for a VolumeRestore, and removes it when it is complete.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreRequest {
     /// Unique, so that a request is carried out only once.
@@ -28,6 +28,13 @@ pub struct RestoreRequest {
     pub bytes: u64,
     #[serde(default)]
     pub existing_data: ExistingData,
+    /// The name of data beside the volume, which takes the place of a backup. `repository` and `snapshot` are then
+    /// empty, so a kubelet that does not know this field fails.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub set_aside: Option<String>,
+    /// The kubelet does not start yet, because other volumes of the group have no request, and pods could use them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_held: bool,
 }
 
 /// What the operator has agreed to for data that the kubelet finds at the volume's path. A request can be carried out
@@ -40,7 +47,8 @@ pub enum ExistingData {
     Unexpected,
     /// It is kept under another name.
     SetAside,
-    /// It is deleted, unless it has changed after this time.
+    /// It is replaced, unless it has changed after this time, and deleted after [`crate::set_aside::KEEP_FOR`]. A
+    /// kubelet of release 0.3.0 deletes it at once.
     DeleteIfUnchangedSince(Timestamp),
 }
 
@@ -76,6 +84,7 @@ impl RestoreRequest {
             taken_at: backup.time.0,
             bytes: backup.size_bytes,
             existing_data,
+            ..Self::default()
         }
     }
 

@@ -11,12 +11,14 @@ use crate::restore::{RestoreRequest, RestoreStatus};
 use crate::{JsonAnnotation, MOVE, Progress};
 
 const MIN_BACKUP_GRACE: SignedDuration = SignedDuration::from_hours(1);
+/// A kubelet reports that a volume has data some seconds after its first use.
+const FIRST_REPORT_TIME: SignedDuration = SignedDuration::from_mins(1);
 const MAX_VERIFICATION_AGE: SignedDuration = SignedDuration::from_hours(3 * 24);
 
 #[derive(Clone, Debug)]
 pub struct VolumeState {
     pub policy: Option<BackupPolicy>,
-    /// It stays when backups are turned off, and is then out of date.
+    /// It stays when backups are turned off, and only `has_no_data` is then kept up to date.
     pub status: BackupStatus,
     pub verification: Option<Verification>,
     pub restore: Option<PendingRestore>,
@@ -72,19 +74,17 @@ impl VolumeState {
         }
     }
 
-    /// Whether the volume has never had data to back up.
-    pub fn is_unused(&self) -> bool {
-        self.status.has_no_data && self.status.last_good.is_none() && self.first_use.is_none()
-    }
-
-    /// Whether the node has lost data that was backed up, and no restore is under way.
-    pub fn is_data_missing(&self) -> bool {
-        self.policy.is_some() && self.status.has_no_data && self.status.last_good.is_some() && self.restore.is_none()
+    /// Whether the node has lost the volume's data, with or without a backup, and no restore is under way.
+    pub fn is_data_missing(&self, now: Timestamp) -> bool {
+        let was_used = self
+            .first_use
+            .is_some_and(|time| now.duration_since(time) > FIRST_REPORT_TIME);
+        self.status.has_no_data && (was_used || self.status.last_good.is_some()) && self.restore.is_none()
     }
 
     /// The policy, unless no backup can be expected of the volume now.
     fn active_policy(&self) -> Option<&BackupPolicy> {
-        let has_data = !self.is_unused() && !self.is_data_missing() && self.restore.is_none();
+        let has_data = !self.status.has_no_data && self.restore.is_none();
         self.policy.as_ref().filter(|_| has_data)
     }
 

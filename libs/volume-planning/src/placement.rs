@@ -46,6 +46,12 @@ impl Placement {
         self.objects.node(node).is_some()
     }
 
+    /// Whether the node's kubelet keeps the data that a restore replaces.
+    pub fn keeps_replaced_data(&self, node: &str) -> bool {
+        let node = self.objects.node(node);
+        node.is_some_and(|node| local_volumes::set_aside::is_supported(node.annotations()))
+    }
+
     pub fn is_ready(&self, node: &str) -> bool {
         self.objects.node(node).is_some_and(is_ready)
     }

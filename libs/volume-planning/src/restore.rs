@@ -17,8 +17,7 @@ pub const RESTORED_VOLUME_PREFIX: &str = "pvc-restored-";
 pub const TERMINATION_TIME: SignedDuration = SignedDuration::from_mins(10);
 
 /// `claim` is the volume's, for the messages.
-pub fn check_fits(claim: &str, volume: &PersistentVolume, backup: &StoredBackup) -> Result<()> {
-    let spec = volume.spec.clone().unwrap_or_default();
+pub fn check_replaceable(claim: &str, volume: &PersistentVolume) -> Result<()> {
     ensure!(
         !volume.annotations().contains_key(local_volumes::MOVE),
         "{claim} is being moved; finish or cancel the move first"
@@ -28,6 +27,13 @@ pub fn check_fits(claim: &str, volume: &PersistentVolume, backup: &StoredBackup)
         !volume.is_deleting(),
         "the PersistentVolume of {claim} is being deleted; restore the backup as a new claim"
     );
+    Ok(())
+}
+
+/// Includes [`check_replaceable`].
+pub fn check_fits(claim: &str, volume: &PersistentVolume, backup: &StoredBackup) -> Result<()> {
+    check_replaceable(claim, volume)?;
+    let spec = volume.spec.clone().unwrap_or_default();
     let mode = backup.volume_mode.as_str();
     ensure!(
         spec.volume_mode.as_deref().unwrap_or("Filesystem") == mode,

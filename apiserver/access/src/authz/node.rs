@@ -69,6 +69,7 @@ impl NodeAuthorizer {
             (true, "storage.k8s.io", "csinodes") => own_csi_node(node, a),
             (true, "resource.k8s.io", "resourceslices") => self.slice(node, a),
             (true, "certificates.k8s.io", "podcertificaterequests") => self.certificate_request(node, a),
+            (true, "keelson.dev", "volumeinventories") => own_volume_inventory(node, a),
             (true, "keelson.dev", "volumetasks") => own_volume_task(node, a),
             (true, "", "nodes") => own_node(node, a),
             (true, "", "pods") => self.pod(node, a),
@@ -205,6 +206,13 @@ fn is_of_own_volumes(node: &str, a: &RequestAttributes) -> bool {
     matches!(a.verb.as_str(), "list" | "watch" | "deletecollection")
         && a.subresource.is_empty()
         && selector.exact(VOLUME_NODE_LABEL) == Some(node)
+}
+
+fn own_volume_inventory(node: &str, a: &RequestAttributes) -> NodeCheck {
+    match (a.subresource.as_str(), a.verb.as_str()) {
+        ("", "get" | "list" | "watch") | ("status", "update") if a.name == node => Ok(()),
+        _ => deny("can only read the node's own VolumeInventory and update its status"),
+    }
 }
 
 /// A status update changes nothing else, and the schema ties a task's name to its `spec.nodeName`.
@@ -482,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn node_reads_and_reports_on_only_its_own_volume_tasks() {
+    fn node_reads_and_reports_on_only_its_own_volume_tasks_and_inventory() {
         let authorizer = authorizer();
         for (node, request, is_allowed) in [
             ("n1", "watch keelson.dev:volumetasks ?n1", true),
@@ -495,6 +503,12 @@ mod tests {
             ("rack.n1", "update keelson.dev:volumetasks/status move.rack.n1", true),
             ("n1", "update keelson.dev:volumetasks move.n1", false),
             ("n1", "create keelson.dev:volumetasks ", false),
+            ("n1", "watch keelson.dev:volumeinventories n1", true),
+            ("n1", "list keelson.dev:volumeinventories ", false),
+            ("n1", "update keelson.dev:volumeinventories/status n1", true),
+            ("n1", "update keelson.dev:volumeinventories/status n2", false),
+            ("n1", "update keelson.dev:volumeinventories n1", false),
+            ("n1", "create keelson.dev:setasidevolumes dev/a", false),
             ("n1", "deletecollection keelson.dev:volumetasks ?n1", false),
         ] {
             assert_eq!(ask(&authorizer, node, request).is_allowed(), is_allowed, "{request}");

@@ -146,6 +146,11 @@
   changes:
     spec:cancel: true
     status:message: a
+- path: /apis/keelson.dev/v1/volumeinventories
+  object: {apiVersion: keelson.dev/v1, kind: VolumeInventory, metadata: {name: NODE}, spec: {}}
+  changes:
+    spec:delete: [a]
+    status:items: []
 - path: /apis/keelson.dev/v1/volumetasks
   object:
     apiVersion: keelson.dev/v1
