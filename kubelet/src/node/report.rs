@@ -365,7 +365,7 @@ impl NodeStatusReporter {
                     (copy::jobs::SUPPORTED.to_owned(), "true".to_owned()),
                     (
                         keelson_api::names::RESTORES_VOLUMES_ANNOTATION.to_owned(),
-                        "true".to_owned(),
+                        local_volumes::set_aside::SUPPORTED.to_owned(),
                     ),
                     (
                         local_volumes::moves::SUPPORTED.to_owned(),

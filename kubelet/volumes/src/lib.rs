@@ -37,6 +37,7 @@ pub mod reconciler;
 mod relabel;
 mod san;
 mod schedule;
+mod set_aside;
 mod set_up;
 pub mod source;
 mod subpath;

@@ -130,6 +130,7 @@ impl ProvisionedVolume {
     pub fn remove(&self) -> io::Result<()> {
         copy::remove_staging(&self.path)?;
         backup::remove_work_files(&self.path)?;
+        super::set_aside::remove_expiring(&self.path)?;
         super::moves::remove_record(&self.path)?;
         let removed = match self.is_device {
             true => loop_devices::detach_all(&self.path).and_then(|()| std::fs::remove_file(&self.path)),

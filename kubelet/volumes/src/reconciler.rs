@@ -56,6 +56,7 @@ pub async fn run(
         shutdown.token(),
     );
     super::nfs_directory::removal::start(&client, &node, &mounted, &volumes, &shutdown);
+    super::set_aside::start(&client, &node, &mounted, &volumes, &shutdown);
     mover.start(&node, volumes.clone(), &shutdown);
     let remover = Arc::new(Remover {
         client,

@@ -1,13 +1,14 @@
 //! Replaces a volume's data with a backup. The backup is downloaded next to the volume and then exchanged with it in one
-//! step, so the volume has either all of its old data or all of the new.
+//! step, so the volume has either all of its old data or all of the new. The old data is set aside, and can later take
+//! the place of a download.
 //!
-//! It remembers completed requests, and deletes only data that has not changed since the confirmation, because a
+//! It remembers completed requests, and replaces only data that has not changed since the confirmation, because a
 //! restored cluster can repeat a request.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -17,13 +18,14 @@ use client::ListParams;
 use jiff::Timestamp;
 use local_volumes::Progress;
 use local_volumes::restore::{ExistingData, RestoreRequest};
-use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use local_volumes::set_aside::{DataName, KEEP_FOR};
 use volume_backup::{DATA_NAME, PROBE_STALL_LIMIT, Restic, Snapshot, TRANSFER_STALL_LIMIT, process};
 
 use super::task::Job;
 use super::{RepositoryAccess, confine, sparse};
 use crate::copy::reserve::DiskReserve;
-use crate::{loop_devices, moves, quota};
+use crate::provisioned::ProvisionedVolume;
+use crate::{loop_devices, moves, quota, set_aside};
 use kubelet_base::dir_usage::DiskUsage;
 use kubelet_base::isolation::on_own_thread;
 use kubelet_base::walk::{self, MountHandling};
@@ -46,7 +48,34 @@ pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: Reposit
     let thread_request = request.clone();
     on_own_thread(move || download(&thread_job, &thread_request, &access)).await??;
     drop(slot);
+    install(job, request, job.files.data()).await
+}
 
+/// Puts data that was set aside under `name` in the volume's place.
+pub(super) async fn switch_back(job: &Job, request: &RestoreRequest, name: &str) -> anyhow::Result<()> {
+    ensure!(Snapshot::is_id(&request.id), "the request is malformed");
+    let (volume, name) = (job.volume.clone(), name.to_owned());
+    let source = on_own_thread(move || find_set_aside(&volume, &name)).await??;
+    install(job, request, source).await
+}
+
+fn find_set_aside(volume: &ProvisionedVolume, name: &str) -> anyhow::Result<PathBuf> {
+    let is_own = DataName::parse(name).is_some_and(|name| volume.path.ends_with(name.volume));
+    ensure!(is_own, "{name} is not data of this volume");
+    set_aside::finish_exchange(&volume.path)?;
+    let path = volume.path.with_file_name(name);
+    let metadata = path.metadata().with_context(|| {
+        format!(
+            "cannot switch to {}; mount its disk, or cancel the restore",
+            path.display()
+        )
+    })?;
+    ensure!(metadata.is_dir() != volume.is_device, "{name} has another volume mode");
+    Ok(path)
+}
+
+/// Waits until no pod uses the volume, and replaces its data with `source`.
+async fn install(job: &Job, request: &RestoreRequest, source: PathBuf) -> anyhow::Result<()> {
     let deadline = match request.existing_data {
         ExistingData::DeleteIfUnchangedSince(limit) => limit,
         _ => Timestamp::now() + IN_USE_TIMEOUT,
@@ -56,8 +85,8 @@ pub(super) async fn restore(job: &Job, request: &RestoreRequest, access: Reposit
         // An API outage must not discard the download.
         if let Ok(Some(object)) = read_if_requested(job, request).await {
             let thread_job = job.clone();
-            let request = request.clone();
-            if on_own_thread(move || exchange_if_unused(&thread_job, &object, &request)).await?? {
+            let (request, source) = (request.clone(), source.clone());
+            if on_own_thread(move || exchange_if_unused(&thread_job, &object, &request, &source)).await?? {
                 return Ok(());
             }
             ensure!(
@@ -163,7 +192,7 @@ impl Download<'_> {
     fn check_space(&self, bytes: u64) -> anyhow::Result<()> {
         self.reserve.check(DiskUsage { bytes, inodes: 0 }).with_context(|| {
             format!(
-                "cannot store {} MiB next to the volume; free some space, or restore to another node",
+                "cannot store {} MiB next to the volume; free some space, as with `keelson volume set-aside --delete`, or restore to another node",
                 bytes >> 20
             )
         })
@@ -228,8 +257,13 @@ fn last_change(path: &Path) -> io::Result<i64> {
     Ok(latest)
 }
 
-/// Returns whether it has made the exchange. The old data is then among the work files, and is removed with them.
-fn exchange_if_unused(job: &Job, object: &PersistentVolume, request: &RestoreRequest) -> anyhow::Result<bool> {
+/// Returns whether it has made the exchange.
+fn exchange_if_unused(
+    job: &Job,
+    object: &PersistentVolume,
+    request: &RestoreRequest,
+    source: &Path,
+) -> anyhow::Result<bool> {
     let volume = &job.volume;
     if !job.context.volumes.fence(object, &volume.path) {
         return Ok(false);
@@ -241,31 +275,83 @@ fn exchange_if_unused(job: &Job, object: &PersistentVolume, request: &RestoreReq
     job.check_cancelled()?;
     // An earlier move away from this node may still have to delete its source, which is about to be the new data.
     moves::remove_record(&volume.path)?;
-    job.files.record_restore(&request.id)?;
+    job.files.record_restore(&request.id, source)?;
     volume.sync_parent()?;
 
-    let exists = volume.path.symlink_metadata().is_ok();
-    let flags = match request.existing_data {
-        ExistingData::DeleteIfUnchangedSince(_) if exists => RenameFlags::RENAME_EXCHANGE,
-        ExistingData::SetAside if exists => {
-            let set_aside = volume.path.with_added_extension(format!("replaced-{}", request.id));
-            fs::rename(&volume.path, &set_aside)?;
-            tracing::warn!(path = %set_aside.display(), "kept the data that a restore found, which can be newer than the backup");
-            RenameFlags::RENAME_NOREPLACE
-        }
-        _ => RenameFlags::RENAME_NOREPLACE,
-    };
-    renameat2(AT_FDCWD, &job.files.data(), AT_FDCWD, &volume.path, flags)
-        .with_context(|| format!("cannot replace {}", volume.path.display()))?;
-    volume.sync_parent()?;
+    // A volume that returns to a node finds the data that it left there already in place.
+    if source != volume.path {
+        let kept = kept_name(&job.name, request, Timestamp::now());
+        let kept = kept.map(|name| volume.path.with_file_name(name.to_string()));
+        set_aside::install(source, &volume.path, kept.as_deref())
+            .with_context(|| format!("cannot replace {}", volume.path.display()))?;
+    }
     // A pod's mount sets the size again, and reports the error.
     let _ = volume.apply_size();
     Ok(true)
 }
 
+/// The name for the data that the request replaces. What a relocation finds can be the only copy of the newest data.
+fn kept_name(volume: &str, request: &RestoreRequest, now: Timestamp) -> Option<DataName> {
+    let expires = match request.existing_data {
+        ExistingData::Unexpected => return None,
+        ExistingData::SetAside => None,
+        ExistingData::DeleteIfUnchangedSince(_) => Some(now + KEEP_FOR),
+    };
+    Some(DataName {
+        volume: volume.to_owned(),
+        replaced_by: Some(request.id.clone()),
+        expires,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_data_that_is_replaced_in_place_expires() {
+        let now = Timestamp::UNIX_EPOCH;
+        for (existing_data, expected) in [
+            (ExistingData::Unexpected, None),
+            (ExistingData::SetAside, Some("pvc-1.replaced-a")),
+            (
+                ExistingData::DeleteIfUnchangedSince(now),
+                Some("pvc-1.replaced-a.until-604800"),
+            ),
+        ] {
+            let request = RestoreRequest {
+                id: "a".into(),
+                existing_data,
+                ..RestoreRequest::default()
+            };
+            let name = kept_name("pvc-1", &request, now).map(|name| name.to_string());
+            assert_eq!(name.as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn volume_switches_only_to_its_own_data() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        for name in ["pvc-1", "pvc-1.replaced-a", "pvc-2.replaced-a"] {
+            fs::create_dir(directory.path().join(name))?;
+        }
+        for (name, is_device, expected) in [
+            ("pvc-1", false, true),
+            ("pvc-1.replaced-a", false, true),
+            ("pvc-1.replaced-a", true, false),
+            ("pvc-1.replaced-b", false, false),
+            ("pvc-2.replaced-a", false, false),
+            ("pvc-1/../pvc-2.replaced-a", false, false),
+        ] {
+            let volume = ProvisionedVolume {
+                path: directory.path().join("pvc-1"),
+                is_device,
+                size: 1,
+            };
+            assert_eq!(find_set_aside(&volume, name).is_ok(), expected, "{name}");
+        }
+        Ok(())
+    }
 
     #[test]
     fn only_data_that_the_operator_knew_of_is_replaced() -> anyhow::Result<()> {

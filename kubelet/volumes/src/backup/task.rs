@@ -156,7 +156,9 @@ impl BackupTask {
         self.clean_up_after_crash().await;
         while let Some(volume) = self.current() {
             if let Some(request) = RestoreRequest::pending(volume.annotations()) {
-                self.restore_if_due(&volume, request).await;
+                if !request.is_held {
+                    self.restore_if_due(&volume, request).await;
+                }
             } else if is_arriving(&volume) {
                 self.backup_status.has_no_data = false;
             } else if let Some(policy) = BackupPolicy::from_annotations(volume.annotations()) {
@@ -330,6 +332,9 @@ impl BackupTask {
             if on_own_thread(move || thread_job.files.has_handled(&id)).await? {
                 return Ok(());
             }
+            if let Some(name) = &request.set_aside {
+                return restore::switch_back(&job, &request, name).await;
+            }
             let repository = request.repository.parse().map_err(anyhow::Error::msg)?;
             let access = job.wait_for_access(&repository, request.location.as_deref()).await?;
             restore::restore(&job, &request, access).await
@@ -369,7 +374,6 @@ impl BackupTask {
             error,
             progress: None,
         });
-        // The pods need not wait for the removal of the old data.
         self.report().await;
         job.remove_work_directory().await;
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::copy::file_index::FileIndex;
 use crate::provisioned::{ProvisionedVolume, hidden_sibling};
-use crate::quota;
+use crate::{quota, set_aside};
 use kubelet_base::{state_file, walk};
 
 /// How many restores are remembered.
@@ -78,6 +78,8 @@ impl WorkFiles {
     }
 
     pub(super) fn remove_directory(&self) -> io::Result<()> {
+        // The data that a restore has replaced may still be in the directory.
+        set_aside::finish_exchange(&self.volume)?;
         let data = self.data();
         if !self.directory().try_exists()? {
             return Ok(());
@@ -104,13 +106,13 @@ impl WorkFiles {
     }
 
     /// Called before the data takes the volume's place, so that nothing can fail after that.
-    pub(super) fn record_restore(&self, request_id: &str) -> io::Result<()> {
+    pub(super) fn record_restore(&self, request_id: &str, data: &Path) -> io::Result<()> {
         let path = hidden_sibling(&self.volume, "restores");
         let mut records: Vec<RestoreRecord> = state_file::read(&path);
         records.retain(|record| record.request_id != request_id);
         let record = RestoreRecord {
             request_id: request_id.to_owned(),
-            inode: self.data().symlink_metadata()?.ino(),
+            inode: data.symlink_metadata()?.ino(),
         };
         records.insert(0, record);
         records.truncate(MAX_RESTORE_IDS);
@@ -154,13 +156,13 @@ mod tests {
         let files = WorkFiles::of(&volume);
         fs::create_dir(&volume)?;
         fs::create_dir_all(files.data())?;
-        files.record_restore("first")?;
+        files.record_restore("first", &files.data())?;
         assert!(!files.has_handled("first"));
         fs::rename(files.data(), &volume)?;
         assert!(files.has_handled("first"));
 
         fs::create_dir(files.data())?;
-        files.record_restore("second")?;
+        files.record_restore("second", &files.data())?;
         assert!(files.has_handled("first") && !files.has_handled("second"));
         fs::remove_dir(&volume)?;
         assert!(!files.has_handled("first"));
