@@ -5,6 +5,7 @@ pub mod ephemeral_volume;
 pub mod local_snapshot;
 mod operations;
 pub mod persistent_volume;
+mod set_aside;
 pub mod storage_metrics;
 pub mod storage_protection;
 pub mod volume_attributes_class;

@@ -31,8 +31,8 @@ const METRICS: [Metric; 15] = [
     ),
     (
         "keelson_volume_data_missing",
-        "1 if the node has lost the data of a volume that has a backup",
-        |volume| flag(volume.state.is_data_missing()),
+        "1 if the node has lost the data of a volume",
+        |volume| flag(volume.state.is_data_missing(Timestamp::now())),
     ),
     (
         "keelson_volume_backup_enabled",

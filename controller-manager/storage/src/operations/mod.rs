@@ -10,9 +10,9 @@
 mod backup;
 mod moves;
 mod restore;
-mod state;
+pub(crate) mod state;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 
 use std::sync::Arc;
 use std::time::Duration;

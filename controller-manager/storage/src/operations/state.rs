@@ -66,7 +66,7 @@ impl State {
 }
 
 /// A node can report a number that the API would refuse.
-pub(super) fn within_int64(number: u64) -> u64 {
+pub(crate) fn within_int64(number: u64) -> u64 {
     number.min(i64::MAX.unsigned_abs())
 }
 

@@ -27,7 +27,7 @@ pub(super) fn object<K: VolumeOperation>(patch: &Value) -> TypedObject<K> {
 }
 
 /// `pvc-1` of the claim `shop/data`, on the node `n1`.
-pub(super) fn volume(patch: &Value) -> PersistentVolume {
+pub(crate) fn volume(patch: &Value) -> PersistentVolume {
     let volume = json!({
         "metadata": {"name": "pvc-1", "labels": {NODE_LABEL: "n1"}, "annotations": {PROVISIONED_BY: PROVISIONER}},
         "spec": {
@@ -43,7 +43,7 @@ pub(super) fn volume(patch: &Value) -> PersistentVolume {
 }
 
 /// A patch that sets annotations below `keelson.dev/`. A value that is no string is stored as JSON.
-pub(super) fn annotated(annotations: &Value) -> Value {
+pub(crate) fn annotated(annotations: &Value) -> Value {
     let entries = annotations.as_object().unwrap().iter().map(|(key, value)| {
         let stored = if value.is_object() {
             value.to_string().into()
@@ -58,7 +58,7 @@ pub(super) fn annotated(annotations: &Value) -> Value {
 pub(super) fn node(name: &str, patch: &Value) -> Node {
     let node = json!({
         "metadata": {"name": name, "annotations": {
-            keelson_api::names::RESTORES_VOLUMES_ANNOTATION: "true",
+            keelson_api::names::RESTORES_VOLUMES_ANNOTATION: local_volumes::set_aside::SUPPORTED,
             local_volumes::moves::SUPPORTED: "true",
             VOLUMES_DIRECTORY: format!("/{name}"),
         }},

@@ -42,6 +42,7 @@ const SCHEDULE_STATUS_INTERVAL: Duration = Duration::from_secs(30);
 pub fn start(setup: &mut ControllerSetup) {
     operations::start::<VolumeBackupSpec>(setup, "volume_backup_objects", COMPONENT);
     operations::start::<VolumeRestoreSpec>(setup, "volume_restore_objects", COMPONENT);
+    crate::set_aside::start(setup);
     let queue = setup.queue("volume_backup");
     let enqueue_all = all_nodes(&queue, setup.informers.persistent_volumes.lazy_cache());
 
@@ -186,7 +187,13 @@ impl VolumeBackupController {
             let mut volume = PersistentVolume::clone(&volume);
             let annotations = volume.metadata.annotations.get_or_insert_default();
             annotations.remove(RestoreRequest::KEY);
-            annotations.remove(ORIGIN_ANNOTATION);
+            let origin = annotations.remove(ORIGIN_ANNOTATION);
+            let origin = origin
+                .and_then(|text| text.parse::<serde_json::Value>().ok())
+                .unwrap_or_default();
+            if let Some(node) = origin["metadata"]["labels"][local_volumes::NODE_LABEL].as_str() {
+                local_volumes::set_aside::add_previous_node(annotations, node);
+            }
             let updated = self.client.api::<PersistentVolume>().update(&volume).await;
             updated.map_err(Error::client(format!("end the restore of {}", volume.name())))?;
         }

@@ -39,7 +39,7 @@ pub(super) fn of_volume(state: &VolumeState, now: Timestamp) -> Vec<ClaimWarning
             "The volume's backups failed verification.",
         ),
         (
-            state.is_data_missing(),
+            state.is_data_missing(now),
             "VolumeDataMissing",
             "The volume's data is missing on its node.",
         ),

@@ -1,8 +1,8 @@
 //! Keeps the VolumeRestores of a group in step, so that no pod starts on the old data of one claim and the new data of
 //! another.
 //!
-//! No member writes its request before all have passed their checks, and none deletes a pod before all requests are
-//! written. From then on, a pod waits for the last of its volumes.
+//! No member writes its request before all have passed their checks, and until all requests are written, none deletes
+//! a pod or lets its kubelet start. From then on, a pod waits for the last of its volumes.
 
 use api::Object as _;
 use jiff::SignedDuration;

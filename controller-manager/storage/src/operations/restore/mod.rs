@@ -16,6 +16,7 @@ use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
 use client::{Client, TypedObject};
 use jiff::Timestamp;
+use keelson_api::set_aside_volume::SetAsideVolumeSpec;
 use keelson_api::volume_backup::StoredBackup;
 use keelson_api::volume_operation::NODE_ERROR;
 use keelson_api::volume_restore::{RestoreStep, VolumeRestoreSpec, VolumeRestoreStatus};
@@ -41,6 +42,8 @@ struct ObservedRestore<'a> {
     related: &'a [Arc<VolumeRestore>],
     /// The backup that the spec names, or why the namespace cannot restore it. `None` once the status has it.
     named_backup: Option<Result<StoredBackup, String>>,
+    /// The SetAsideVolume that the spec names, if it exists. Read until the request is written.
+    set_aside: Option<TypedObject<SetAsideVolumeSpec>>,
     /// The claims of the namespace, by name.
     claim: &'a dyn Fn(&str) -> Option<Arc<PersistentVolumeClaim>>,
     volume: &'a dyn Fn(&str) -> Option<Arc<PersistentVolume>>,
@@ -66,10 +69,19 @@ impl Operation for VolumeRestoreSpec {
             Some(name) => Some(source::read(client, &caches.namespaces, &ObjectKey::new(&*namespace, name)).await?),
             None => None,
         };
+        let set_aside_name = object.spec.source.set_aside_volume_name.as_deref();
+        let set_aside = match set_aside_name.filter(|_| object.status.step != Some(RestoreStep::Downloading)) {
+            Some(name) => match client.custom::<SetAsideVolumeSpec>().get(&namespace, name).await {
+                Err(error) if error.is_not_found() => None,
+                found => Some(found?),
+            },
+            None => None,
+        };
         Ok(plan(&ObservedRestore {
             object,
             related,
             named_backup,
+            set_aside,
             claim: &|name| caches.persistent_volume_claims.get(&ObjectKey::new(&*namespace, name)),
             volume: &|name| caches.persistent_volumes.get(&ObjectKey::new("", name)),
             node: &|name| caches.nodes.get(&ObjectKey::new("", name)),
@@ -174,9 +186,14 @@ impl ObservedRestore<'_> {
             let message = format!("{node} is no longer Ready; the restore continues when it returns");
             State::Blocked("NodeNotReady", message)
         } else {
-            State::Running("Downloading", format!("downloading on {node}"), report.progress)
+            let is_switch = self.object.status.set_aside_volume.is_some();
+            let activity = if is_switch { "switching back" } else { "downloading" };
+            State::Running("Downloading", format!("{activity} on {node}"), report.progress)
         };
-        (self.pod_deletions(volume, pending), state)
+        let held = pending.filter(|request| request.is_held);
+        let mut changes = Vec::from_iter(held.map(|it| Change::UpdateVolume(Box::new(objects::released(volume, it)))));
+        changes.extend(self.pod_deletions(volume, pending));
+        (changes, state)
     }
 
     /// Pods on the volume's node are deleted only once, because their replacements wait there. The scheduler can still

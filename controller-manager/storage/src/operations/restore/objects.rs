@@ -49,6 +49,17 @@ pub(super) fn with_request(
     updated
 }
 
+/// Lets the kubelet start on a request that was held for its group.
+pub(super) fn released(volume: &PersistentVolume, request: &RestoreRequest) -> PersistentVolume {
+    let mut updated = volume.clone();
+    let request = RestoreRequest {
+        is_held: false,
+        ..request.clone()
+    };
+    annotate(&mut updated, &request);
+    updated
+}
+
 /// Puts the volume back where it was.
 pub(super) fn without_request(volume: &PersistentVolume) -> PersistentVolume {
     let relocated = volume.annotations().get(ORIGIN_ANNOTATION).and_then(|origin| {

@@ -5,14 +5,16 @@ use api::Object as _;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use api::storage::v1::StorageClass;
 use jiff::SignedDuration;
+use keelson_api::set_aside_volume::SetAsideVolumeStatus;
 use keelson_api::volume_backup::StoredBackup;
 use keelson_api::volume_restore::{Overwrite, RestoreStep, VolumeRestoreStatus};
 use local_volumes::restore::{ExistingData, RestoreRequest};
+use local_volumes::set_aside::{self, DataName};
 use sha2::{Digest as _, Sha256};
 use volume_backup::RepositoryPath;
 use volume_planning::placement::{Placement, Preferences};
 use volume_planning::restore::{
-    RESTORED_VOLUME_PREFIX, TERMINATION_TIME, check_class, check_fits, directory_on, existing_data,
+    RESTORED_VOLUME_PREFIX, TERMINATION_TIME, check_class, check_fits, check_replaceable, directory_on, existing_data,
 };
 
 use super::{ObservedRestore, VolumeRestore, objects};
@@ -24,6 +26,11 @@ use kube_controller_manager_shared::pods::is_terminated;
 
 /// A later `notAfter` would make a manifest dangerous for as long as it is kept.
 const MAX_CONFIRMATION_TIME: SignedDuration = SignedDuration::from_hours(24);
+
+enum Source {
+    Backup(StoredBackup),
+    SetAside(SetAsideVolumeStatus),
+}
 
 /// The next write, and what the status must say before it.
 struct NextWrite {
@@ -51,12 +58,15 @@ pub(super) fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> 
         return Plan { changes, state, status };
     }
     let next = observed
-        .backup()
-        .and_then(|backup| Ok((observed.next_write(&backup)?, backup)));
+        .source()
+        .and_then(|source| Ok((observed.next_write(&source)?, source)));
     let state = match next {
-        Ok((next, backup)) => {
+        Ok((next, source)) => {
             status.step = Some(RestoreStep::Preparing);
-            status.backup = Some(backup);
+            match source {
+                Source::Backup(backup) => status.backup = Some(backup),
+                Source::SetAside(data) => status.set_aside_volume = Some(data),
+            }
             status.request_id = next.request_id;
             status.volume_name = next.volume;
             status.node_name = next.node;
@@ -75,6 +85,16 @@ pub(super) fn plan(observed: &ObservedRestore<'_>) -> Plan<VolumeRestoreStatus> 
 }
 
 impl ObservedRestore<'_> {
+    fn source(&self) -> Result<Source> {
+        let Some(name) = &self.object.spec.source.set_aside_volume_name else {
+            return self.backup().map(Source::Backup);
+        };
+        let object = self.set_aside.as_ref();
+        let object = object.with_context(|| format!("the SetAsideVolume {name} does not exist"))?;
+        ensure!(!object.spec.delete_data, "the SetAsideVolume {name} is being deleted");
+        Ok(Source::SetAside(object.status.clone()))
+    }
+
     fn backup(&self) -> Result<StoredBackup> {
         // The API server has authorized a backup in the spec, and lets no tenant write the status.
         let given = self.object.spec.source.backup.clone().map(StoredBackup::from);
@@ -94,11 +114,10 @@ impl ObservedRestore<'_> {
         (claim.spec.as_ref()?.volume_name == Some(self.new_volume_name())).then_some(claim)
     }
 
-    fn next_write(&self, backup: &StoredBackup) -> Result<NextWrite> {
+    fn next_write(&self, source: &Source) -> Result<NextWrite> {
         let name = claim_key(self.object);
-        let repository: RepositoryPath = backup.repository.parse().map_err(anyhow::Error::msg)?;
         if let Some(claim) = self.created_claim() {
-            return self.create(Some(&claim), backup, &repository);
+            return self.create(Some(&claim), source);
         }
         let created = creation_time(self.object);
         let mut of_claim = self.related.iter().filter(|other| other.spec.claim_name == name.name);
@@ -108,7 +127,7 @@ impl ObservedRestore<'_> {
         let Some(claim) = (self.claim)(&name.name) else {
             let expected = self.object.spec.overwrite.as_ref().and_then(|it| it.claim_uid.as_ref());
             ensure!(expected.is_none(), "the PersistentVolumeClaim {name} was deleted");
-            return self.create(None, backup, &repository);
+            return self.create(None, source);
         };
         let overwrite = self.object.spec.overwrite.as_ref().with_context(|| {
             format!("the PersistentVolumeClaim {name} already exists; choose another name, or set spec.overwrite")
@@ -117,7 +136,7 @@ impl ObservedRestore<'_> {
         let volume = self.local_volume_of(&claim);
         let volume =
             volume.with_context(|| format!("the PersistentVolumeClaim {name} is not bound to a local volume"))?;
-        self.replace(&volume, backup, overwrite)
+        self.replace(&volume, source, overwrite)
     }
 
     fn check_confirmation(&self, overwrite: &Overwrite, claim: &PersistentVolumeClaim) -> Result<()> {
@@ -144,9 +163,18 @@ impl ObservedRestore<'_> {
         (copy::is_bound_to(&volume, claim) && node_of(&volume).is_some()).then_some(volume)
     }
 
-    fn replace(&self, volume: &PersistentVolume, backup: &StoredBackup, overwrite: &Overwrite) -> Result<NextWrite> {
+    fn replace(&self, volume: &PersistentVolume, source: &Source, overwrite: &Overwrite) -> Result<NextWrite> {
         let claim = claim_key(self.object).to_string();
-        check_fits(&claim, volume, backup)?;
+        match source {
+            Source::Backup(backup) => {
+                backup
+                    .repository
+                    .parse::<RepositoryPath>()
+                    .map_err(anyhow::Error::msg)?;
+                check_fits(&claim, volume, backup)?;
+            }
+            Source::SetAside(_) => check_replaceable(&claim, volume)?,
+        }
         let node_name = self.object.spec.node_name.as_deref().or(node_of(volume));
         let node_name = node_name.unwrap_or_default();
         let node = (self.node)(node_name).with_context(|| format!("the node {node_name} does not exist"))?;
@@ -154,11 +182,42 @@ impl ObservedRestore<'_> {
         let directory = directory_on(&node, class.as_deref())?;
         let limit = overwrite.not_after.0.min(self.now + TERMINATION_TIME);
         let existing_data = existing_data(volume, node_name, limit);
-        ensure!(
-            overwrite.delete_data || !matches!(existing_data, ExistingData::DeleteIfUnchangedSince(_)),
-            "{claim} has data on {node_name}, which the restore deletes only with spec.overwrite.deleteData"
-        );
-        let request = RestoreRequest::new(self.manifest_id(overwrite, backup), backup, existing_data);
+        let keeps_data = set_aside::is_supported(node.annotations());
+        if matches!(existing_data, ExistingData::DeleteIfUnchangedSince(_)) && !overwrite.delete_data {
+            ensure!(
+                overwrite.keep_data,
+                "{claim} has data on {node_name}, which the restore replaces only with spec.overwrite.keepData or deleteData"
+            );
+            ensure!(
+                keeps_data,
+                "the kubelet of {node_name} would delete the present data of {claim}; upgrade it, or set spec.overwrite.deleteData in a VolumeRestore"
+            );
+        }
+        let mut request = match source {
+            Source::Backup(backup) => {
+                RestoreRequest::new(self.manifest_id(overwrite, &backup.id), backup, existing_data)
+            }
+            Source::SetAside(listed) => {
+                let data = listed.data.as_ref().filter(|_| listed.volume_name == volume.name());
+                let data = data.with_context(|| format!("the SetAsideVolume is not data of {claim}"))?;
+                let name = DataName::of_path(&data.path).context("the SetAsideVolume has an invalid path")?;
+                // A node's report alone must never bring a volume and its pods to that node.
+                ensure!(
+                    listed.node_name == node_name,
+                    "the data is on {}; a cluster administrator can switch to it with that node in spec.nodeName",
+                    listed.node_name
+                );
+                ensure!(keeps_data, "the kubelet of {node_name} cannot switch back; upgrade it");
+                RestoreRequest {
+                    id: self.manifest_id(overwrite, &data.id),
+                    taken_at: data.last_change_time.0,
+                    existing_data,
+                    set_aside: Some(name.to_string()),
+                    ..RestoreRequest::default()
+                }
+            }
+        };
+        request.is_held = self.object.spec.group.is_some();
         Ok(NextWrite {
             change: Change::UpdateVolume(Box::new(objects::with_request(volume, &request, &node, directory))),
             request_id: request.id,
@@ -168,29 +227,29 @@ impl ObservedRestore<'_> {
     }
 
     /// The same for an object that is created again from its manifest. The kubelet carries out each ID only once.
-    fn manifest_id(&self, overwrite: &Overwrite, backup: &StoredBackup) -> String {
+    fn manifest_id(&self, overwrite: &Overwrite, source_id: &str) -> String {
         let node = self.object.spec.node_name.as_deref().unwrap_or_default();
         let (limit, deletes) = (overwrite.not_after.0.as_second(), overwrite.delete_data);
-        let text = format!("{} {} {node} {limit} {deletes}", self.object.key(), backup.id);
+        let text = format!("{} {source_id} {node} {limit} {deletes}", self.object.key());
         let digest = Sha256::digest(text);
         let bytes = digest.iter().take(REQUEST_ID_LENGTH / 2);
         bytes.map(|byte| format!("{byte:02x}")).collect()
     }
 
     /// The claim comes first, because a quota may refuse it.
-    fn create(
-        &self,
-        claim: Option<&PersistentVolumeClaim>,
-        backup: &StoredBackup,
-        repository: &RepositoryPath,
-    ) -> Result<NextWrite> {
+    fn create(&self, claim: Option<&PersistentVolumeClaim>, source: &Source) -> Result<NextWrite> {
         let name = claim_key(self.object);
+        let Source::Backup(backup) = source else {
+            bail!("a SetAsideVolume can be restored only into its own claim");
+        };
+        let repository: RepositoryPath = backup.repository.parse().map_err(anyhow::Error::msg)?;
         let class = (self.class)(&backup.storage_class_name);
         let class = check_class(class.as_deref(), backup)?;
-        let node_name = &self.node_for_new_claim(backup, repository, class)?;
+        let node_name = &self.node_for_new_claim(backup, &repository, class)?;
         let node = (self.node)(node_name).with_context(|| format!("the node {node_name} does not exist"))?;
         directory_on(&node, Some(class))?;
-        let request = RestoreRequest::new(request_id(self.object), backup, ExistingData::Unexpected);
+        let mut request = RestoreRequest::new(request_id(self.object), backup, ExistingData::Unexpected);
+        request.is_held = self.object.spec.group.is_some();
         let volume_name = self.new_volume_name();
         let change = match claim {
             None => Change::CreateClaim(Box::new(objects::new_claim(&name, backup, &volume_name))),

@@ -11,6 +11,7 @@ const SOON: &str = "2026-01-01T00:05:00Z";
 struct Model {
     object: VolumeRestore,
     related: Vec<Arc<VolumeRestore>>,
+    set_aside: Option<TypedObject<SetAsideVolumeSpec>>,
     claims: Vec<PersistentVolumeClaim>,
     volumes: Vec<PersistentVolume>,
     pods: Vec<Arc<CachedPod>>,
@@ -51,6 +52,7 @@ impl Model {
         Self {
             object: object(&json!({"spec": spec})),
             related: Vec::new(),
+            set_aside: None,
             claims: vec![PersistentVolumeClaim::from_value(claim).unwrap()],
             volumes: vec![volume(volume_patch)],
             pods: vec![pod("old", node_of(&volume(volume_patch)).unwrap())],
@@ -63,6 +65,7 @@ impl Model {
         let nodes = [
             node("n1", &json!({})),
             node("n2", &json!({})),
+            node("old", &annotated(&json!({"restores-volumes": "true"}))),
             node("down", &json!({"status": null})),
         ];
         let class = json!({"metadata": {"name": "standard"}, "provisioner": local_volumes::PROVISIONER});
@@ -78,6 +81,7 @@ impl Model {
         let plan = plan(&ObservedRestore {
             object: &self.object,
             related: &self.related,
+            set_aside: self.set_aside.clone(),
             named_backup: Some(named_backup.map(|backup| serde_json::from_value(backup).unwrap())),
             claim: &|name| named(&self.claims, name),
             volume: &|name| named(&self.volumes, name),
@@ -319,6 +323,8 @@ fn pods_are_deleted_only_when_the_whole_group_has_its_requests() {
         }
         assert_eq!(last, reason);
         assert_eq!((model.request().is_some(), model.pods.is_empty()), expected, "{reason}");
+        let may_start = model.request().is_some_and(|request| !request.is_held);
+        assert_eq!(may_start, reason == "Downloading");
     }
 }
 
@@ -330,5 +336,47 @@ fn deleted_claim_returns_to_its_node_unless_its_group_is_on_another() {
         model.related = companion(&json!({"phase": "Running", "step": "Preparing", "nodeName": "n1"}));
         model.settle();
         assert_eq!(node_of(&model.volumes[1]), Some(expected));
+    }
+}
+
+#[test]
+fn older_kubelet_replaces_data_only_with_the_permission_to_delete() {
+    for (node, field, expected) in [
+        ("n1", "keepData", "Downloading"),
+        ("old", "keepData", "Refused"),
+        ("old", "deleteData", "Downloading"),
+    ] {
+        let on_node = json!({"metadata": {"labels": {local_volumes::NODE_LABEL: node}}});
+        let mut model = Model::new(&json!({"overwrite": {"notAfter": SOON, field: true}}), &on_node);
+        assert_eq!(model.settle().reason(), expected, "{node} {field}");
+    }
+}
+
+#[test]
+fn claim_switches_only_to_its_own_data_on_the_named_node() {
+    let on = |node: &str| json!({"status": {"nodeName": node}});
+    for (spec, patch, expected) in [
+        (json!({}), json!({}), "switching back on n1"),
+        (json!({"nodeName": "n2"}), on("n2"), "switching back on n2"),
+        (json!({}), on("n2"), "the data is on n2"),
+        (json!({"nodeName": "old"}), on("old"), "upgrade it"),
+        (json!({}), json!({"status": {"volumeName": "pvc-2"}}), "not data of"),
+        (json!({}), json!({"status": null}), "not data of"),
+        (json!({}), json!({"spec": {"deleteData": true}}), "being deleted"),
+        (json!({"claimName": "new"}), json!({}), "its own claim"),
+    ] {
+        let data = json!({
+            "id": "a", "path": "/v/pvc-1.replaced-a", "sizeBytes": 1, "lastChangeTime": TIME, "setAsideTime": TIME,
+        });
+        let listed = json!({"spec": {}, "status": {"volumeName": "pvc-1", "nodeName": "n1", "data": data}});
+        let switch = json!({"source": {"setAsideVolumeName": "a"}, "overwrite": {"notAfter": SOON, "keepData": true}});
+        let mut model = Model::new(&merged(switch, &spec), &json!({}));
+        let listed = merged(listed, &patch).to_string();
+        model.set_aside = Some(TypedObject::<SetAsideVolumeSpec>::read(listed.as_bytes()).unwrap());
+        let state = model.settle();
+        assert!(format!("{state:?}").contains(expected), "{state:?}");
+        let name = model.request().and_then(|request| request.set_aside);
+        assert_eq!(name.as_deref(), (!state.is_final()).then_some("pvc-1.replaced-a"));
+        assert_eq!(model.pods.is_empty(), !state.is_final());
     }
 }
