@@ -24,7 +24,7 @@ pub(super) fn data(snapshot: &Snapshot, findings: &mut Findings) {
             }
         } else if let Some(restore) = &volume.state.restore {
             findings.add(volume.restoring(restore));
-        } else if volume.state.is_data_missing() {
+        } else if volume.state.is_data_missing(snapshot.now) {
             findings.add(volume.data_missing());
         } else if let Some(problem) = volume
             .state
@@ -135,7 +135,9 @@ impl LocalVolume<'_> {
     }
 
     fn restoring(&self, restore: &PendingRestore) -> Problem {
-        let backup = format!("the backup of {}", minute(restore.request.taken_at));
+        let is_switch = restore.request.set_aside.is_some();
+        let source = if is_switch { "set-aside data" } else { "backup" };
+        let backup = format!("the {source} of {}", minute(restore.request.taken_at));
         if let Some(error) = &restore.error {
             return self
                 .warning("VolumeRestoreFailing", format!("cannot be restored from {backup}"))
@@ -174,12 +176,15 @@ impl LocalVolume<'_> {
     }
 
     fn data_missing(&self) -> Problem {
+        let otherwise = match self.state.status.last_good {
+            Some(_) => format!("run {}", self.command("restore")),
+            None => "delete the claim and create it again, to go on with an empty volume".to_owned(),
+        };
         self.warning("VolumeDataMissing", format!("has lost its data on {}", self.node()))
             .critical_if(true)
             .detail(self.last_good_backup())
             .remedy(format!(
-                "If the volume's disk is not mounted, mount it. Otherwise, run {}.",
-                self.command("restore")
+                "If the volume's disk is not mounted, mount it. Otherwise, {otherwise}."
             ))
     }
 

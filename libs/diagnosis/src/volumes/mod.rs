@@ -164,7 +164,7 @@ fn labels(snapshot: &Snapshot, volume: &Value, state: &VolumeState) -> Vec<Volum
     if node.is_some_and(is_down) {
         add("node not ready", warning);
     }
-    if state.is_data_missing() {
+    if state.is_data_missing(snapshot.now) {
         add("data missing", critical);
     }
     if state.is_moving {
@@ -184,6 +184,9 @@ fn labels(snapshot: &Snapshot, volume: &Value, state: &VolumeState) -> Vec<Volum
     }
     if let Some(progress) = state.status.progress {
         add(&with_percent("backing up", progress), None);
+    }
+    if state.policy.is_some() && state.status.last_good.as_ref().is_some_and(|it| it.is_inconsistent) {
+        add("backup inconsistent", None);
     }
     if state.backup_error().is_some() {
         add("backup failed", warning);

@@ -107,11 +107,31 @@ async fn backups_are_judged_by_their_policy() {
 #[tokio::test]
 async fn first_backup_is_due_after_the_first_use() {
     for (first_use, reasons, labels) in [(HOUR, "", ""), (3 * HOUR, "VolumeBackupOverdue", "backup overdue")] {
-        let mut cluster = cluster(&json!({"backup-policy": policy(HOUR, DAY), "backup-status": {"hasNoData": true}}));
+        let mut cluster = cluster(&json!({"backup-policy": policy(HOUR, DAY), "backup-status": {}}));
         let created = json!({"type": "keelson.dev/VolumeCreated", "lastTransitionTime": ago(first_use)});
         cluster["persistentvolumeclaims"][0]["status"]["conditions"] = json!([created]);
         assert_diagnosis(&cluster, reasons, labels).await;
     }
+}
+
+#[tokio::test]
+async fn used_volume_without_data_is_never_ok() {
+    for policy in [policy(HOUR, DAY), Value::Null] {
+        for (first_use, reasons, labels) in [(-HOUR, "", ""), (HOUR, "VolumeDataMissing", "data missing")] {
+            let mut cluster = cluster(&json!({"backup-policy": policy, "backup-status": {"hasNoData": true}}));
+            let created = json!({"type": "keelson.dev/VolumeCreated", "lastTransitionTime": ago(first_use)});
+            cluster["persistentvolumeclaims"][0]["status"]["conditions"] = json!([created]);
+            assert_diagnosis(&cluster, reasons, labels).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn inconsistent_backup_is_shown_but_is_no_problem() {
+    let mut last_good = backup(60);
+    last_good["isInconsistent"] = true.into();
+    let cluster = cluster(&json!({"backup-policy": policy(HOUR, DAY), "backup-status": {"lastGood": last_good}}));
+    assert_diagnosis(&cluster, "", "backup inconsistent").await;
 }
 
 #[tokio::test]
