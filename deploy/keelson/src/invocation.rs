@@ -23,6 +23,7 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("user list", &["users"]),
     ("volume backups", &["backups", "repositories"]),
     ("volume list", &["volumes", "problems", "unchecked"]),
+    ("volume set-aside", &["setAside"]),
     ("why", &[]),
 ];
 const FORMAT: &str = "output-format";

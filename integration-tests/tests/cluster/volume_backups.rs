@@ -449,7 +449,7 @@ fn restore_in_place(fixture: &Fixture, original: &str) {
     let ids = fixture.backup_ids(DATA);
     assert_eq!(ids.len(), 2);
     let restore = format!("restore {DATA} --backup {}", &ids[0][..8]);
-    fixture.assert_fails(&restore, "deletes the volume's present data");
+    fixture.assert_fails(&restore, "replaces the volume's present data");
     assert_eq!(fixture.in_pod("cat /data/later"), "later\n");
 
     eprintln!("--- the command and the kubelet are killed");

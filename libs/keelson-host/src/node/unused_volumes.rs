@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use api::core::v1::PersistentVolume;
 use jiff::Timestamp;
+use local_volumes::set_aside::DataName;
 
 use super::node_volumes;
 use crate::system::output;
@@ -28,6 +29,8 @@ fn volume_paths(directory: &Path) -> Vec<PathBuf> {
     let entries = directory.read_dir().into_iter().flatten().flatten();
     let entries = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"pvc-"));
     let mut paths = Vec::from_iter(entries.map(|entry| entry.path()));
+    // The kubelet deletes these by itself.
+    paths.retain(|path| DataName::of_path(&path.to_string_lossy()).is_none_or(|name| name.expires.is_none()));
     paths.sort();
     paths
 }
@@ -50,7 +53,10 @@ fn describe(mut paths: Vec<PathBuf>, volumes: &[PersistentVolume]) -> Option<Str
         lines.push(format!("  {path}, last change {change}"));
     }
     if paths.len() > MAX_LISTED {
-        lines.push(format!("  and {} more", paths.len() - MAX_LISTED));
+        lines.push(format!(
+            "  and {} more; see `keelson volume set-aside`",
+            paths.len() - MAX_LISTED
+        ));
     }
     Some(lines.join("\n"))
 }
@@ -92,7 +98,7 @@ mod tests {
     fn data_without_a_volume_is_listed_with_its_last_change() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        let script = "mkdir -p pvc-1 pvc-1.replaced-a/db lost+found .pvc-1.move-b
+        let script = "mkdir -p pvc-1 pvc-1.replaced-a/db pvc-1.replaced-b.until-9 lost+found .pvc-1.move-b
             touch .pvc-1.index pvc-1.replaced-a/db/log pvc-2; ln -s / pvc-1.replaced-a/escape
             find . -exec touch -h -d 2020-01-01T00:00:00Z {} +
             touch -d 2020-02-03T04:05:06Z pvc-1.replaced-a/db/log";

@@ -1,4 +1,4 @@
-//! Sizes, ages and progress for people to read.
+//! Sizes, ages, progress and tables for people to read.
 
 use jiff::Timestamp;
 use keelson_api::volume_operation::Progress;
@@ -30,6 +30,22 @@ pub(super) fn progress(progress: Progress) -> String {
         return "preparing".to_owned();
     }
     format!("{} of {}", size(progress.bytes_done), size(progress.total_bytes))
+}
+
+pub(super) fn table<const N: usize>(headings: [&str; N], body: impl Iterator<Item = [String; N]>) -> Vec<String> {
+    let mut rows = vec![headings.map(str::to_owned)];
+    rows.extend(body);
+    let mut widths = [0; N];
+    for row in &rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.chars().count().max(*width);
+        }
+    }
+    let line = |row: &[String; N]| {
+        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}"));
+        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+    };
+    rows.iter().map(line).collect()
 }
 
 /// Text that a node wrote.

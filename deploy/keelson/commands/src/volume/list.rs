@@ -24,7 +24,8 @@ pub struct ListArguments {
 }
 
 pub async fn run(api: &ApiClient, arguments: &ListArguments) -> Result<()> {
-    let diagnosis = read(api, arguments.namespace.as_deref().unwrap_or_default()).await?;
+    let namespace = arguments.namespace.as_deref().unwrap_or_default();
+    let diagnosis = read(api, namespace).await?;
     report::set("volumes", &diagnosis.volumes);
     report::set("problems", &diagnosis.problems);
     report::set("unchecked", &diagnosis.unchecked);
@@ -32,6 +33,7 @@ pub async fn run(api: &ApiClient, arguments: &ListArguments) -> Result<()> {
     if diagnosis.volumes.is_empty() {
         lines = vec!["no volumes".to_owned()];
     }
+    lines.extend(super::set_aside::summary(api, namespace).await);
     lines.extend(problem_lines(&diagnosis, usize::MAX));
     output::line(problems::printable(&lines).trim_end());
     Ok(())
@@ -81,6 +83,7 @@ async fn report_volumes(api: &ApiClient) -> usize {
         let more = volumes.len() - MAX_STATUS_ROWS;
         lines.push(format!("and {more} more; see `keelson volume list`"));
     }
+    lines.extend(super::set_aside::summary(api, "").await);
     let mut lines: Vec<String> = lines.iter().map(|line| format!("  {line}")).collect();
     lines.extend(problem_lines(&diagnosis, MAX_STATUS_PROBLEMS));
     output::line(format_args!("\nvolumes\n{}", problems::printable(&lines).trim_end()));
@@ -124,19 +127,7 @@ fn problem_lines(diagnosis: &Report, limit: usize) -> Vec<String> {
 }
 
 fn table<'a>(volumes: impl Iterator<Item = &'a VolumeSummary>, now: Timestamp) -> Vec<String> {
-    let mut rows = vec![HEADINGS.map(str::to_owned)];
-    rows.extend(volumes.map(|volume| row(volume, now)));
-    let mut widths = [0; HEADINGS.len()];
-    for row in &rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = cell.chars().count().max(*width);
-        }
-    }
-    let line = |row: &[String; HEADINGS.len()]| {
-        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}"));
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(line).collect()
+    super::format::table(HEADINGS, volumes.map(|volume| row(volume, now)))
 }
 
 fn row(volume: &VolumeSummary, now: Timestamp) -> [String; HEADINGS.len()] {

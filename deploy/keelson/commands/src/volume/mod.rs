@@ -10,6 +10,7 @@ mod objects;
 mod operation;
 mod relocate;
 mod restore;
+mod set_aside;
 mod stuck;
 mod verify;
 
@@ -36,6 +37,8 @@ enum VolumeCommand {
     },
     /// Restore claims from their backups, in place or as a new claim, or restore all lost volumes.
     Restore(restore::RestoreArguments),
+    /// List or delete the data that restores and moves have replaced, or left on another node.
+    SetAside(set_aside::SetAsideArguments),
     /// List a directory in a backup of a claim.
     Files(files::FileArguments),
     /// Write a file from a backup of a claim to standard output, or a directory as a tar archive.
@@ -60,6 +63,7 @@ pub fn run(arguments: &VolumeArguments) -> Result<()> {
         VolumeCommand::Backup(arguments) => backup::back_up_now(&api()?, arguments),
         VolumeCommand::Backups { claim } => backup::list(&api()?, claim.as_deref()),
         VolumeCommand::Restore(arguments) => restore::run(&api()?, arguments),
+        VolumeCommand::SetAside(arguments) => block_on(set_aside::run(&api()?, arguments))?,
         VolumeCommand::Files(arguments) => files::list(&api()?, arguments),
         VolumeCommand::Cat(arguments) => files::cat(&api()?, arguments),
         VolumeCommand::Verify { claim } => verify::run(&api()?, claim),

@@ -111,7 +111,7 @@ pub(super) async fn follow(api: &ApiClient, mut followed: VolumeMove) -> Result<
 /// A node that returns after its volume was restored elsewhere has newer data than that backup.
 fn describe_set_aside(target: &str, path: &str) -> String {
     format!(
-        "warning: {target} already had data of this volume, which is kept in {path}. If the volume was restored from a backup since {target} last had it, that is the only copy of what was written after the backup"
+        "warning: {target} already had data of this volume, which is kept in {path}. If the volume was restored from a backup since {target} last had it, that is the only copy of what was written after the backup; see `keelson volume set-aside`"
     )
 }
 

@@ -101,7 +101,8 @@ async fn find_same(api: &ApiClient, claim: &ClaimName, spec: &VolumeRestoreSpec)
         let object = &other.object;
         let overwrite = object.spec.overwrite.as_ref();
         let is_downloading = object.status.step == Some(RestoreStep::Downloading);
-        let has_expired = overwrite.is_some_and(|it| it.not_after.0 < now && (it.delete_data || !is_downloading));
+        let has_expired =
+            overwrite.is_some_and(|it| it.not_after.0 < now && (it.delete_data || it.keep_data || !is_downloading));
         object.spec.source == spec.source
             && object.spec.node_name == spec.node_name
             && !object.status.summary.is_blocked()

@@ -10,7 +10,7 @@ use keelson_host::system::{block_on, output};
 use volume_backup::Snapshot;
 use volume_planning::restore::TERMINATION_TIME;
 
-use super::plan::{MAX_CLOCK_SKEW, describe_backup, describe_deletion};
+use super::plan::{MAX_CLOCK_SKEW, describe_backup, describe_deletion, describe_keeping};
 use super::{RestoreArguments, execute, group};
 use crate::volume::format;
 use crate::volume::objects::{self, ListedBackup};
@@ -172,7 +172,7 @@ impl Restore {
                 backup.repository
             ));
         }
-        lines.push("deletes the volume's present data, including everything written since that backup".to_owned());
+        lines.push(describe_keeping());
         lines.extend(node.map(|node| {
             format!("if that data is not on {node}, leaves it on its node; if that node is not Ready, make sure that it is powered off")
         }));
@@ -185,12 +185,13 @@ impl Restore {
             claim_name: self.target.name.clone(),
             source: RestoreSource {
                 volume_backup_name: Some(self.source.name.clone()),
-                backup: None,
+                ..RestoreSource::default()
             },
             node_name,
             overwrite: self.uid.clone().map(|uid| Overwrite {
                 not_after: (now + TERMINATION_TIME).into(),
-                delete_data: true,
+                keep_data: true,
+                delete_data: false,
                 claim_uid: Some(uid),
             }),
             ttl_seconds_after_finished: TTL_SECONDS,

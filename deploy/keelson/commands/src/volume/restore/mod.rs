@@ -6,6 +6,7 @@ mod from_objects;
 mod group;
 mod legacy;
 mod plan;
+mod undo;
 
 use std::cell::RefCell;
 
@@ -52,6 +53,12 @@ pub struct RestoreArguments {
     /// Give up the claim's unfinished restore, and return to its previous data.
     #[arg(long, conflicts_with_all = ["backup", "before", "new_claim", "to"])]
     cancel: bool,
+    /// Switch back to the data that was set aside last, or with --to, to the latest on that node.
+    #[arg(long, conflicts_with_all = ["lost", "backup", "before", "new_claim", "cancel"])]
+    undo: bool,
+    /// With --undo, the data's name from `keelson volume set-aside`.
+    #[arg(long, value_name = "NAME", requires = "undo")]
+    from: Option<String>,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -107,6 +114,9 @@ pub(super) fn run(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
         }
         return Ok(());
     }
+    if arguments.undo {
+        return undo::run(api, arguments, &claims);
+    }
     let names_object = arguments.backup.as_deref().is_some_and(|text| !Snapshot::is_id(text));
     let repositories = if names_object {
         None
@@ -159,7 +169,11 @@ pub(super) fn run(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
     }
     if arguments.confirm(restores.iter().any(Restore::overwrites))? {
         let now = Timestamp::now();
-        let mut specs = Vec::from_iter(restores.iter().map(|restore| (restore.claim(), restore.spec(now))));
+        let mut specs = Vec::from_iter(
+            restores
+                .iter()
+                .map(|restore| (restore.claim(), restore.spec(&planner.placement.borrow(), now))),
+        );
         // A pod cannot start on a lost volume anyway, and one failure must not stop the others.
         if !claims.is_empty() {
             group::join(&mut specs)?;
@@ -348,6 +362,7 @@ impl Planner<'_> {
         // has been lost since. That data may have newer backups.
         let interrupted = pending
             .as_ref()
+            .filter(|request| request.set_aside.is_none())
             .filter(|request| !matches!(request.existing_data, ExistingData::DeleteIfUnchangedSince(_)));
         let (points, own, choice) = match interrupted {
             Some(request) if self.arguments.before.is_none() => {

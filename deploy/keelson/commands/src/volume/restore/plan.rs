@@ -9,6 +9,7 @@ use keelson_api::volume_restore::{Overwrite, RestoreSource, VolumeRestoreSpec};
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
 use keelson_host::backups::repositories::RestorePoint;
 use local_volumes::restore::{ExistingData, RestoreRequest};
+use local_volumes::set_aside::KEEP_FOR;
 use serde_json::Value;
 use volume_backup::{RepositoryPath, Snapshot};
 use volume_planning::placement::Placement;
@@ -101,7 +102,8 @@ pub(super) fn check_not_superseded(
 /// Whether `--lost` restores the volume. An unfinished restore in place is no reason: the volume may have been in use
 /// since, and what was written meanwhile is in no backup.
 pub(super) fn is_lost(volume: &LocalVolume, pending: Option<&RestoreRequest>, is_node_ready: bool) -> bool {
-    let was_relocated = pending.is_some_and(|request| request.existing_data == ExistingData::SetAside);
+    let was_relocated =
+        pending.is_some_and(|request| request.existing_data == ExistingData::SetAside && request.set_aside.is_none());
     !is_node_ready || has_no_data(&volume.object) || was_relocated
 }
 
@@ -139,23 +141,26 @@ impl Restore {
     }
 
     /// Allows no more than [`Self::describe`] has told the operator.
-    pub(super) fn spec(&self, now: Timestamp) -> VolumeRestoreSpec {
+    pub(super) fn spec(&self, placement: &Placement, now: Timestamp) -> VolumeRestoreSpec {
         let overwrite = match &self.target {
-            Target::Existing(volume) => Some(Overwrite {
-                not_after: (now + TERMINATION_TIME).into(),
-                delete_data: matches!(
-                    existing_data(&volume.object, &self.node, now),
-                    ExistingData::DeleteIfUnchangedSince(_)
-                ),
-                claim_uid: Some(volume.repository.uid.clone()),
-            }),
+            Target::Existing(volume) => {
+                let existing_data = existing_data(&volume.object, &self.node, now);
+                let replaces = matches!(existing_data, ExistingData::DeleteIfUnchangedSince(_));
+                let keeps = placement.keeps_replaced_data(&self.node);
+                Some(Overwrite {
+                    not_after: (now + TERMINATION_TIME).into(),
+                    keep_data: replaces && keeps,
+                    delete_data: replaces && !keeps,
+                    claim_uid: Some(volume.repository.uid.clone()),
+                })
+            }
             Target::New(_) => None,
         };
         VolumeRestoreSpec {
             claim_name: self.claim().name,
             source: RestoreSource {
-                volume_backup_name: None,
                 backup: Some(self.point.stored().into()),
+                ..RestoreSource::default()
             },
             node_name: Some(self.node.clone()),
             group: None,
@@ -202,6 +207,13 @@ pub(super) fn describe_backup(claim: &ClaimName, backup: &StoredBackup, now: Tim
     )
 }
 
+pub(super) fn describe_keeping() -> String {
+    format!(
+        "replaces the volume's present data, and keeps it for {} days for --undo\n  deletes the data that earlier restores have replaced on that node, except the oldest and the latest",
+        KEEP_FOR.as_hours() / 24
+    )
+}
+
 pub(super) fn describe_deletion(pod: &Pod) -> String {
     let name = pod.name();
     match pod.controller() {
@@ -221,7 +233,13 @@ fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placem
             "{path} is missing on {old_node}; if its disk is only not mounted, mount it instead"
         ));
     } else if !is_relocation(&volume.object, target_node) {
-        lines.push("deletes the volume's present data, including everything written since that backup".to_owned());
+        lines.push(if placement.keeps_replaced_data(target_node) {
+            describe_keeping()
+        } else {
+            format!(
+                "deletes the volume's present data, including everything written since that backup, because the kubelet of {target_node} is too old to keep it"
+            )
+        });
     } else if old_node != target_node {
         lines.push(format!(
             "leaves {path} on {old_node}, which can then be the only copy of everything written since that backup"
@@ -229,8 +247,7 @@ fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placem
     }
     if is_relocation(&volume.object, target_node) {
         lines.push(format!(
-            "if {target_node} already has data of the volume, which can be newer than that backup, keeps it as {}.replaced-ID",
-            volume.name
+            "if {target_node} already has data of the volume, which can be newer than that backup, sets it aside"
         ));
     }
     if placement.exists(old_node) && !placement.is_ready(old_node) {
@@ -247,6 +264,7 @@ mod tests {
     use local_volumes::backup::BackupStatus;
     use serde_json::json;
     use volume_backup::VolumeDescription;
+    use volume_planning::moves::ClusterObjects;
 
     use super::*;
 
@@ -314,11 +332,11 @@ mod tests {
         let request = pending.map(|existing_data| RestoreRequest {
             id: "1".into(),
             repository: repository("own").to_string(),
-            location: None,
             snapshot: "a".into(),
             taken_at: hour(1),
             bytes: 1,
             existing_data,
+            ..RestoreRequest::default()
         });
         let mut object = api::core::v1::PersistentVolume::default();
         let annotations = object
@@ -358,7 +376,19 @@ mod tests {
 
     #[test]
     fn deletion_is_allowed_only_for_data_on_the_same_node() {
-        for (has_no_data, node, expected) in [(false, "a", true), (true, "a", false), (false, "b", false)] {
+        // The expected `keep_data` and `delete_data`.
+        for (has_no_data, node, kubelet, expected) in [
+            (false, "a", "undo", (true, false)),
+            (false, "a", "true", (false, true)),
+            (true, "a", "undo", (false, false)),
+            (false, "b", "true", (false, false)),
+        ] {
+            let annotations = json!({"keelson.dev/restores-volumes": kubelet});
+            let object = json!({"metadata": {"name": node, "annotations": annotations}});
+            let placement = Placement::new(ClusterObjects {
+                nodes: vec![api::core::v1::Node::from_value(object).unwrap().into()],
+                ..ClusterObjects::default()
+            });
             let mut volume = annotated_volume(has_no_data, None);
             volume.object.metadata.labels = Some([(local_volumes::NODE_LABEL.into(), "a".into())].into());
             let restore = Restore {
@@ -366,7 +396,8 @@ mod tests {
                 node: node.into(),
                 target: Target::Existing(Box::new(volume)),
             };
-            assert_eq!(restore.spec(hour(2)).overwrite.unwrap().delete_data, expected);
+            let overwrite = restore.spec(&placement, hour(2)).overwrite.unwrap();
+            assert_eq!((overwrite.keep_data, overwrite.delete_data), expected);
         }
     }
 
