@@ -13,6 +13,8 @@ mod conditions;
 pub mod configuration;
 mod definition;
 pub mod names;
+pub mod namespace_backup;
+pub mod namespace_restore;
 pub mod node_agent;
 pub mod node_operation;
 mod schema;
@@ -35,6 +37,8 @@ pub fn definitions() -> Vec<Value> {
         backup_location::definition(),
         backup_schedule::definition(),
         cluster_configuration::definition(),
+        namespace_backup::definition(),
+        namespace_restore::definition(),
         node_agent::definition(),
         node_operation::definition(),
         volume_backup::definition(),

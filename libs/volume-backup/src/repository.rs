@@ -60,6 +60,23 @@ pub struct RepositoryPath {
 }
 
 impl RepositoryPath {
+    /// In place of the claim, for the repository of a namespace's objects. It is no valid segment, so no request of a
+    /// node can name that repository, and release 0.3.0 does not list it.
+    pub const OBJECTS: &'static str = "_objects";
+
+    /// `uid` is the namespace's.
+    pub fn of_objects(namespace: &str, uid: &str) -> Option<Self> {
+        [namespace, uid].into_iter().all(Self::is_segment).then(|| Self {
+            namespace: namespace.to_owned(),
+            claim: Self::OBJECTS.to_owned(),
+            uid: uid.to_owned(),
+        })
+    }
+
+    pub fn has_objects(&self) -> bool {
+        self.claim == Self::OBJECTS
+    }
+
     /// `None` unless all three are plain names. They may come from the listing of a bucket that nodes can write to.
     pub fn new(namespace: &str, claim: &str, uid: &str) -> Option<Self> {
         [namespace, claim, uid].into_iter().all(Self::is_segment).then(|| Self {
@@ -114,6 +131,7 @@ mod tests {
             ("shop//5f0e", false),
             ("/shop/data/5f0e", false),
             ("shop/data", false),
+            ("shop/_objects/5f0e", false),
             ("shop/data/5f0e/x", false),
             ("shop/-data/5f0e", false),
             ("shop/da ta/5f0e", false),

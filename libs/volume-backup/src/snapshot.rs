@@ -23,9 +23,14 @@ impl Snapshot {
         self.id.get(..8).unwrap_or(&self.id)
     }
 
-    fn tag(&self, name: &str) -> Option<&str> {
+    pub fn tag(&self, name: &str) -> Option<&str> {
         let mut tags = self.tags.iter().flatten();
         tags.find_map(|tag| tag.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    /// `None` unless Keelson took it of a namespace's objects.
+    pub fn object_count(&self) -> Option<u32> {
+        self.tag("objects")?.parse().ok()
     }
 
     /// A node wrote it, so it can be any text.

@@ -5,6 +5,7 @@ pub mod claims;
 mod destination;
 pub mod kept;
 pub mod maintenance;
+pub mod objects;
 pub mod passphrase;
 pub mod repositories;
 pub mod s3;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::{ChildStdout, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -191,32 +192,32 @@ impl Repositories {
         outcome
     }
 
-    /// For a daemon, in any order. A node can write a repository that takes restic any amount of time and memory, so
-    /// restic gets a deadline, and not the daemon's protection from the OOM killer. It takes no lock.
+    /// For a daemon, in any order.
     pub fn points_in_background(&self, path: &RepositoryPath) -> Result<Vec<RestorePoint>> {
+        Ok(RestorePoint::all(path, self.snapshots_in_background(path)?))
+    }
+
+    /// It takes no lock.
+    pub(super) fn snapshots_in_background(&self, path: &RepositoryPath) -> Result<Vec<Snapshot>> {
         let repository = self.open(path)?;
-        let mut command = repository.restic.command(&["snapshots", "--json", "--no-lock"]);
-        command.env("GOMAXPROCS", "1");
-        // SAFETY: nice, open, write and close are async-signal-safe, and a path this short is not allocated.
-        unsafe {
-            command.pre_exec(|| {
-                nix::libc::nice(19);
-                std::fs::write("/proc/self/oom_score_adj", "1000")
-            });
-        }
-        let start = Instant::now();
-        let mut watch = |_: u64| {
-            if start.elapsed() > BACKGROUND_TIMEOUT {
-                return Err(io::Error::other("restic did not list the backups within a minute"));
-            }
-            Ok(())
-        };
-        let output = process::run(command, BACKGROUND_TIMEOUT, &mut watch, |stdout| {
+        let command = repository.restic.command(&["snapshots", "--json", "--no-lock"]);
+        let output = run_in_background(command, BACKGROUND_TIMEOUT, |stdout| {
             io::read_to_string(stdout.take(MAX_LISTING_BYTES))
         });
         let listed: Option<Vec<Snapshot>> = serde_json::from_str(&output.with_context(|| self.url(path))?)
             .with_context(|| format!("{}: unexpected list of snapshots", self.url(path)))?;
-        Ok(RestorePoint::all(path, listed.unwrap_or_default()))
+        Ok(listed.unwrap_or_default())
+    }
+
+    /// The repositories of objects, one for each namespace that has had this name.
+    pub fn of_objects(&self, namespace: &str) -> Result<Vec<RepositoryPath>> {
+        ensure!(
+            RepositoryPath::is_segment(namespace),
+            "{namespace:?} is not the name of a namespace"
+        );
+        let uids = self.subdirectories(&format!("{namespace}/{}/", RepositoryPath::OBJECTS))?;
+        let path = |uid: &String| RepositoryPath::of_objects(namespace, uid);
+        Ok(uids.iter().filter_map(path).collect())
     }
 
     /// One for each claim that has had this name.
@@ -288,6 +289,31 @@ impl Repositories {
         names.sort();
         Ok(names)
     }
+}
+
+/// A node can write a repository that takes restic any amount of time and memory, so restic gets a deadline, and not the
+/// daemon's protection from the OOM killer.
+pub(super) fn run_in_background<T: Send>(
+    mut command: Command,
+    timeout: Duration,
+    read_output: impl FnOnce(ChildStdout) -> io::Result<T> + Send,
+) -> Result<T, ResticError> {
+    command.env("GOMAXPROCS", "1");
+    // SAFETY: nice, open, write and close are async-signal-safe, and a path this short is not allocated.
+    unsafe {
+        command.pre_exec(|| {
+            nix::libc::nice(19);
+            std::fs::write("/proc/self/oom_score_adj", "1000")
+        });
+    }
+    let start = Instant::now();
+    let mut watch = |_: u64| {
+        if start.elapsed() > timeout {
+            return Err(io::Error::other(format!("restic did not finish within {timeout:?}")));
+        }
+        Ok(())
+    };
+    process::run(command, timeout, &mut watch, read_output)
 }
 
 /// The subdirectories, or else the files. Leaves out symbolic links, which a node could have put there.
