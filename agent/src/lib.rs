@@ -26,7 +26,7 @@ use client::Client;
 use daemon::{Shutdown, notify};
 use keelson_api::node_agent::NodeConfiguration;
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::node::{install, rehearsal, this_node};
+use keelson_host::node::{administrator_client, install, rehearsal, this_node};
 use tokio::sync::watch;
 
 use crate::context::{Context, blocking};
@@ -80,7 +80,7 @@ async fn run_in_local_cluster(kubeconfig: &Path, shutdown: &Shutdown) -> Result<
     target.keep_current(&client, shutdown.clone());
     let kubeconfig = kubeconfig.to_owned();
     let connect = Box::new(move || ApiClient::from_kubeconfig(&kubeconfig));
-    backup_catalog::start(&client, connect, "local", shutdown);
+    backup_catalog::start(&client, connect.clone(), connect, "local", shutdown);
     std::future::pending().await
 }
 
@@ -93,7 +93,14 @@ fn start_features(context: &Context, configuration: watch::Receiver<Option<NodeC
         // A rehearsal has another location, and must leave the original's alone.
         if rehearsal::ensure_inactive().is_ok() {
             let connect = Box::new(identity::rest_client);
-            backup_catalog::start(&context.client, connect, &context.node.name, &context.shutdown);
+            let as_administrator = Box::new(administrator_client);
+            backup_catalog::start(
+                &context.client,
+                connect,
+                as_administrator,
+                &context.node.name,
+                &context.shutdown,
+            );
         }
     }
     fencing::start(context);

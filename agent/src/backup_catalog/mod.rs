@@ -2,10 +2,12 @@
 //!
 //! [`locations`] resolves where backups are. For one namespace at a time, [`index`] reads what is there, [`view`] selects
 //! what the namespace may see, [`plan`] and [`keep`] compare that with its objects, and [`worker`] acts.
+//! The same agent backs up and restores whole [`namespaces`].
 
 mod index;
 mod keep;
 mod locations;
+mod namespaces;
 mod plan;
 mod view;
 mod worker;
@@ -19,7 +21,7 @@ use anyhow::Result;
 use api::Object as _;
 use api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Secret};
 use client::leader::{self, LeaderConfig};
-use client::{Cache, Client, Informer, ListParams, TypedObject};
+use client::{Cache, Client, EventRecorder, Informer, ListParams, TypedObject};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use keelson_api::backup_import::BackupImportSpec;
@@ -29,7 +31,7 @@ use keelson_host::backups::catalog_report;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::system::block_on;
 use keelson_host::system::output::single_line;
-use local_volumes::backup::{BackupStatus, Verification};
+use local_volumes::backup::{BackupStatus, CompletedBackup, Verification};
 use local_volumes::{JsonAnnotation as _, NODE_LABEL};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -37,10 +39,10 @@ use tokio::sync::Notify;
 use volume_backup::secrets;
 
 use self::locations::{Locations, Resolver};
+use self::namespaces::{Requests, Runner, Saver};
 use self::worker::Worker;
 use crate::context::poll_forever;
 
-const LEASE: &str = "keelson-backup-catalog";
 /// A poll makes no request unless something has changed or is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -52,10 +54,11 @@ type BackupImport = TypedObject<BackupImportSpec>;
 /// Called for each use, because certificates are renewed.
 pub(crate) type Connect = Box<dyn Fn() -> Result<ApiClient> + Send + Sync>;
 
-/// What the informers and the two threads share.
+/// What the informers and the threads share.
 struct Shared {
     client: Client,
     connect: Connect,
+    connect_as_administrator: Connect,
     runtime: Handle,
     is_leader: AtomicBool,
     have_locations_changed: AtomicBool,
@@ -63,6 +66,9 @@ struct Shared {
     locations: Mutex<Option<Arc<Locations>>>,
     /// The namespaces to reconcile, each with the claims whose repositories have changed.
     changes: Mutex<BTreeMap<String, BTreeSet<String>>>,
+    /// By the volume's name, its last backup as it was first reported. While the data stays the same, the node reports
+    /// later times for the same snapshot.
+    new_backups: Mutex<BTreeMap<String, CompletedBackup>>,
 }
 
 impl Shared {
@@ -70,6 +76,11 @@ impl Shared {
         let mut changes = self.changes.lock();
         let claims = changes.entry(namespace.to_owned()).or_default();
         claims.extend(claim.map(String::from));
+    }
+
+    fn locations_of_leader(&self) -> Option<Arc<Locations>> {
+        let locations = self.locations.lock().clone();
+        locations.filter(|_| self.is_leader.load(Ordering::Relaxed))
     }
 
     /// Writes `problems` for `keelson status`, unless they are those of `reported`.
@@ -82,6 +93,7 @@ impl Shared {
     }
 }
 
+#[derive(Clone)]
 struct Caches {
     namespaces: Cache<Namespace>,
     claims: Cache<PersistentVolumeClaim>,
@@ -90,15 +102,23 @@ struct Caches {
     imports: Cache<BackupImport>,
 }
 
-pub(crate) fn start(client: &Client, connect: Connect, node: &str, shutdown: &Shutdown) {
+pub(crate) fn start(
+    client: &Client,
+    connect: Connect,
+    connect_as_administrator: Connect,
+    node: &str,
+    shutdown: &Shutdown,
+) {
     let shared = Arc::new(Shared {
         client: client.clone(),
         connect,
+        connect_as_administrator,
         runtime: Handle::current(),
         is_leader: AtomicBool::new(false),
         have_locations_changed: AtomicBool::new(true),
         locations: Mutex::default(),
         changes: Mutex::default(),
+        new_backups: Mutex::default(),
     });
     let node = node.to_owned();
     let shutdown = shutdown.clone();
@@ -109,12 +129,14 @@ pub(crate) fn start(client: &Client, connect: Connect, node: &str, shutdown: &Sh
 
 async fn run(shared: Arc<Shared>, node: &str, shutdown: &Shutdown) {
     // A cluster without volume backups pays for neither the Lease nor the caches.
-    watch_settings(&shared, shutdown).notified().await;
+    let is_needed = watch_settings(&shared, shutdown);
+    let requests = Requests::watch(&shared, &is_needed, shutdown);
+    is_needed.notified().await;
     let config = LeaderConfig {
         lease_duration: Duration::from_secs(30),
         renew_deadline: Duration::from_secs(20),
         retry_period: Duration::from_secs(5),
-        ..LeaderConfig::new(secrets::NAMESPACE, LEASE, node)
+        ..LeaderConfig::new(secrets::NAMESPACE, catalog_report::LEASE, node)
     };
     let mut leadership = leader::run(&shared.client, config, shutdown.clone());
     if !leadership.acquired().await {
@@ -122,7 +144,15 @@ async fn run(shared: Arc<Shared>, node: &str, shutdown: &Shutdown) {
     }
     let caches = watch_objects(&shared, shutdown).await;
     let mut resolver = Resolver::new(shared.clone());
-    let mut worker = Worker::new(shared.clone(), caches);
+    let mut worker = Worker::new(shared.clone(), caches.clone());
+    let context = namespaces::Context {
+        shared: shared.clone(),
+        caches,
+        requests,
+        events: EventRecorder::new(&shared.client, crate::NAME, node),
+    };
+    let mut saver = Saver::new(context.clone());
+    let mut runner = Runner::new(context);
     let failures = |what| FailureLog::new(what, "check `keelson status`");
     let follow_lease = async {
         while leadership.acquired().await {
@@ -135,10 +165,14 @@ async fn run(shared: Arc<Shared>, node: &str, shutdown: &Shutdown) {
     };
     let resolving = failures("resolve the backup locations");
     let listing = failures("update the VolumeBackups");
+    let saving = failures("back up the objects of namespaces");
+    let running = failures("carry out the NamespaceBackups and NamespaceRestores");
     tokio::select! {
         () = follow_lease => (),
         () = poll_forever(POLL_INTERVAL, MAX_BACKOFF, resolving, move || resolver.poll()) => (),
         () = poll_forever(POLL_INTERVAL, MAX_BACKOFF, listing, move || worker.poll()) => (),
+        () = poll_forever(POLL_INTERVAL, MAX_BACKOFF, saving, move || saver.poll()) => (),
+        () = poll_forever(POLL_INTERVAL, MAX_BACKOFF, running, move || runner.poll()) => (),
     }
 }
 
@@ -189,10 +223,16 @@ async fn watch_objects(shared: &Arc<Shared>, shutdown: &Shutdown) -> Caches {
         Vec::from_iter(claim_of(volume).map(|(namespace, _)| namespace.to_owned()))
     });
     let volumes = volumes.on_event(move |event| {
+        let name = event.object().name();
+        if matches!(event, client::Event::Deleted(_)) {
+            waker.new_backups.lock().remove(name);
+        } else if let Some(backup) = event.previous().and_then(|old| new_backup(old, event.object())) {
+            waker.new_backups.lock().insert(name.to_owned(), backup);
+        }
         // The maintenance records its verification after it has deleted the expired backups.
         let state = |volume: &Arc<PersistentVolume>| {
-            let backup = BackupStatus::from_annotations(volume.annotations()).and_then(|status| status.last_good);
-            (backup, Verification::from_annotations(volume.annotations()))
+            let snapshot = last_good(volume).map(|backup| backup.snapshot);
+            (snapshot, Verification::from_annotations(volume.annotations()))
         };
         if let Some((namespace, claim)) = claim_of(event.object())
             && event.previous().map(state) != Some(state(event.object()))
@@ -227,6 +267,14 @@ async fn watch_objects(shared: &Arc<Shared>, shutdown: &Shutdown) -> Caches {
     caches
 }
 
+fn last_good(volume: &PersistentVolume) -> Option<CompletedBackup> {
+    BackupStatus::from_annotations(volume.annotations())?.last_good
+}
+
+fn new_backup(old: &PersistentVolume, new: &PersistentVolume) -> Option<CompletedBackup> {
+    last_good(new).filter(|backup| last_good(old).is_none_or(|old| old.snapshot != backup.snapshot))
+}
+
 /// The namespace and the name.
 fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
@@ -237,4 +285,35 @@ fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
 fn message(error: &anyhow::Error) -> String {
     let text = single_line(&format!("{error:#}"));
     text.chars().take(MAX_MESSAGE_CHARS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn later_time_for_the_same_snapshot_is_no_new_backup() {
+        let volume = |backup: Option<(&str, u8)>| {
+            let backup = backup.map(|(id, day)| {
+                let time = format!("2026-01-0{day}T00:00:00Z");
+                json!({"snapshot": id, "time": time, "lastFullRead": time, "bytes": 0, "repository": ""})
+            });
+            let annotations = json!({(BackupStatus::KEY): json!({"lastGood": backup}).to_string()});
+            PersistentVolume::from_value(json!({"metadata": {"annotations": annotations}})).unwrap()
+        };
+        for (old, new, expected) in [
+            (None, Some(("a", 1)), true),
+            (Some(("a", 1)), Some(("b", 2)), true),
+            (Some(("a", 1)), Some(("a", 2)), false),
+            (Some(("a", 1)), None, false),
+        ] {
+            assert_eq!(
+                new_backup(&volume(old), &volume(new)).is_some(),
+                expected,
+                "{old:?} {new:?}"
+            );
+        }
+    }
 }

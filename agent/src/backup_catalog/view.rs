@@ -8,8 +8,8 @@ use api::quantity::Quantity;
 use jiff::Timestamp;
 use keelson_api::volume_backup::{StoredBackup, VolumeMode};
 use keelson_host::backups::repositories::sanitized;
-use local_volumes::backup::BackupStatus;
-use local_volumes::{JsonAnnotation as _, NODE_LABEL};
+use local_volumes::NODE_LABEL;
+use local_volumes::backup::CompletedBackup;
 use volume_backup::RepositoryPath;
 
 use super::index::{Details, Index};
@@ -130,9 +130,12 @@ fn grants(source: &Source, path: &RepositoryPath, recorded: Option<&str>, owned:
     }
 }
 
-/// The last backup that the volume's node has reported.
-pub(super) fn last_backup(volume: &PersistentVolume, repository: &RepositoryPath) -> Option<StoredBackup> {
-    let backup = BackupStatus::from_annotations(volume.annotations())?.last_good?;
+/// A backup that the volume's node has reported.
+pub(super) fn reported(
+    volume: &PersistentVolume,
+    repository: &RepositoryPath,
+    backup: CompletedBackup,
+) -> Option<StoredBackup> {
     let spec = volume.spec.as_ref()?;
     let capacity: Quantity = spec.capacity.as_ref()?.get("storage")?.0.parse().ok()?;
     Some(sanitized(StoredBackup {

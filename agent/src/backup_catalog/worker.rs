@@ -243,7 +243,9 @@ impl Worker {
                 let bound_uid = volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref()?;
                 RepositoryPath::new(namespace, name, bound_uid).filter(|_| claim.uid() == bound_uid)
             });
-            let backup = claim.and_then(|repository| view::last_backup(&volume, &repository));
+            let reported = self.shared.new_backups.lock().get(volume.name()).cloned();
+            let backup = claim.zip(reported);
+            let backup = backup.and_then(|(repository, backup)| view::reported(&volume, &repository, backup));
             owned.backups.extend(backup.map(|backup| (key_of(&backup), backup)));
         }
         for claim in self.caches.claims.by_index(BY_NAMESPACE, namespace) {

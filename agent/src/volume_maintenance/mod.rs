@@ -3,6 +3,7 @@
 //! [`supervisor`] runs in the agent, and starts [`run`] in a unit of its own. In the agent's unit, restic would run for
 //! hours with priority over the pods and exempt from the OOM killer, and could not write to a home directory.
 
+mod objects;
 mod retention;
 mod supervisor;
 mod work;

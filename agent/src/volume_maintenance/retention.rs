@@ -15,7 +15,8 @@ use volume_backup::Snapshot;
 /// nor a pause of the backups lets one backup replace all. The first backup of each day stays, so that a node cannot
 /// displace the good ones by adding more.
 pub(super) fn expired(snapshots: &[Snapshot], retention: Retention, now: Timestamp) -> Vec<&Snapshot> {
-    let ours = || snapshots.iter().filter(|snapshot| snapshot.volume().is_some());
+    let is_ours = |snapshot: &&Snapshot| snapshot.volume().is_some() || snapshot.object_count().is_some();
+    let ours = || snapshots.iter().filter(is_ours);
     let Some(newest) = ours().rfind(|snapshot| snapshot.time <= now) else {
         return Vec::new();
     };
@@ -67,6 +68,16 @@ pub(super) fn first_of_periods<'a>(
         let mut firsts = Vec::from_iter(snapshots.iter().filter(counts));
         firsts.dedup_by_key(|snapshot| period_of(zone.to_datetime(snapshot.time)));
         ids.extend(firsts.into_iter().rev().take(count as usize).map(|it| it.id.as_str()));
+    }
+    ids
+}
+
+/// The IDs of the last snapshot until each of the times, and of the first after it. `snapshots` are sorted by time.
+pub(super) fn nearest_to<'a>(snapshots: &'a [Snapshot], times: &[Timestamp]) -> BTreeSet<&'a str> {
+    let mut ids = BTreeSet::new();
+    for time in times {
+        let (earlier, later) = snapshots.split_at(snapshots.partition_point(|snapshot| snapshot.time <= *time));
+        ids.extend(earlier.last().into_iter().chain(later.first()).map(|it| it.id.as_str()));
     }
     ids
 }
@@ -144,6 +155,20 @@ mod tests {
             let zone = TimeZone::fixed(jiff::tz::offset(offset));
             let ids = first_of_periods(&snapshots, periods, &zone, hour(800));
             assert_eq!(Vec::from_iter(ids), expected, "{periods:?} {offset}");
+        }
+    }
+
+    #[test]
+    fn objects_around_each_volume_backup_stay() {
+        let snapshots = [2, 4, 6, 8].map(snapshot);
+        for (times, expected) in [
+            (&[][..], &[][..]),
+            (&[1], &["2"]),
+            (&[4], &["4", "6"]),
+            (&[3, 9], &["2", "4", "8"]),
+        ] {
+            let times = Vec::from_iter(times.iter().copied().map(hour));
+            assert_eq!(Vec::from_iter(nearest_to(&snapshots, &times)), expected);
         }
     }
 

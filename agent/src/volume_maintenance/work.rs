@@ -22,8 +22,9 @@ use keelson_host::config::volume_backup::backup_destination;
 use keelson_host::system::{block_on, output};
 use local_volumes::backup::{BackupStatus, Verification};
 use serde_json::json;
-use volume_backup::{RepositoryPath, Restic, ResticError, TRANSFER_STALL_LIMIT};
+use volume_backup::{RepositoryPath, Restic, ResticError, Snapshot, TRANSFER_STALL_LIMIT};
 
+use super::objects::ObjectMaintenance;
 use super::retention;
 
 /// After this time, the remaining repositories wait for the next day, on which they come first.
@@ -37,7 +38,7 @@ const LOCK_RETRY_DELAYS: [Duration; 3] = [
 /// Keeps a command line short.
 const MAX_FORGOTTEN_PER_CALL: usize = 1000;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
-/// For each repository without a claim, by UID, when that was first seen.
+/// For each repository without its claim or namespace, by UID, when that was first seen.
 const DELETED_CLAIMS: &str = "keelson-deleted-claims";
 
 /// `config` has its sealed keys.
@@ -59,8 +60,28 @@ pub(super) fn run(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
         volumes: block_on(LocalVolume::list(api))??,
         repositories,
     };
+    let start = Instant::now();
     let maintained = maintenance.maintain_volumes();
-    maintenance.remove_abandoned().and(maintained)
+    let of_objects = maintenance.objects().paths()?;
+    let mut outcome = maintenance.remove_abandoned(&of_objects).and(maintained);
+    // Last, because the remaining volume backups decide which objects stay.
+    for path in of_objects.iter().take_while(|_| start.elapsed() < TIME_BUDGET * 2) {
+        let maintained = maintenance.objects().maintain(path, maintenance.retention);
+        outcome = outcome.and(maintained.with_context(|| format!("cannot maintain the backups in {path}")));
+    }
+    outcome
+}
+
+pub(super) fn forget(restic: &Restic, expired: &[&Snapshot]) -> Result<()> {
+    for batch in expired.chunks(MAX_FORGOTTEN_PER_CALL) {
+        let mut arguments = vec!["forget", "--quiet"];
+        arguments.extend(batch.iter().map(|snapshot| snapshot.id.as_str()));
+        restic.without_stale_locks(|| restic.output(&arguments, TRANSFER_STALL_LIMIT))?;
+    }
+    if !expired.is_empty() {
+        restic.without_stale_locks(|| restic.output(&["prune", "--quiet"], TRANSFER_STALL_LIMIT))?;
+    }
+    Ok(())
 }
 
 struct Maintenance<'a> {
@@ -73,6 +94,13 @@ struct Maintenance<'a> {
 }
 
 impl Maintenance<'_> {
+    fn objects(&self) -> ObjectMaintenance<'_> {
+        ObjectMaintenance {
+            api: self.api,
+            repositories: &self.repositories,
+        }
+    }
+
     fn maintain_volumes(&self) -> Result<()> {
         let start = Instant::now();
         let should_have_backups = |volume: &&LocalVolume| {
@@ -158,15 +186,7 @@ impl Maintenance<'_> {
         }
         let kept = self.kept_ids(path)?;
         expired.retain(|snapshot| !kept.contains(&snapshot.id));
-        if expired.is_empty() {
-            return Ok(0);
-        }
-        for batch in expired.chunks(MAX_FORGOTTEN_PER_CALL) {
-            let mut arguments = vec!["forget", "--quiet"];
-            arguments.extend(batch.iter().map(|snapshot| snapshot.id.as_str()));
-            restic.without_stale_locks(|| restic.output(&arguments, TRANSFER_STALL_LIMIT))?;
-        }
-        restic.without_stale_locks(|| restic.output(&["prune", "--quiet"], TRANSFER_STALL_LIMIT))?;
+        forget(restic, &expired)?;
         Ok(expired.len())
     }
 
@@ -212,23 +232,31 @@ impl Maintenance<'_> {
     fn is_being_restored(&self, path: &RepositoryPath) -> Result<bool> {
         let volumes = block_on(LocalVolume::list(self.api))??;
         let mut requests = volumes.iter().filter_map(LocalVolume::pending_restore);
-        Ok(requests.any(|request| request.repository == path.to_string()))
+        Ok(requests.any(|request| request.repository == path.to_string()) || self.objects().has_chosen(path)?)
     }
 
-    /// Deletes the repositories whose claims have been gone for the retention period.
-    fn remove_abandoned(&self) -> Result<()> {
+    /// Deletes the repositories whose claims or namespaces have been gone for the retention period.
+    fn remove_abandoned(&self, of_objects: &[RepositoryPath]) -> Result<()> {
         let Some(retention) = self.retention else { return Ok(()) };
         let stored = block_on(self.api.get_optional(&format!("{CONFIG_MAPS}/{DELETED_CLAIMS}")))??;
         let stored: BTreeMap<String, String> = serde_json::from_value(stored["data"].clone()).unwrap_or_default();
-        let in_use = self.claim_uids()?;
+        let mut in_use = self.claim_uids()?;
+        let namespaces = block_on(self.api.list_objects::<Namespace>("/api/v1/namespaces"))??;
+        in_use.extend(namespaces.iter().map(|namespace| namespace.uid().to_owned()));
         let now = Timestamp::now();
         let mut deleted_since = BTreeMap::new();
         let mut outcome = Ok(());
-        for path in self.paths.iter().filter(|path| !in_use.contains(&path.uid)) {
+        for path in self
+            .paths
+            .iter()
+            .chain(of_objects)
+            .filter(|path| !in_use.contains(&path.uid))
+        {
             let since = stored.get(&path.uid).and_then(|time| time.parse::<Timestamp>().ok());
             if since.is_none() {
                 output::line(format_args!(
-                    "{path}: the claim is gone, so its backups will be deleted after backup.volumes.keepFor"
+                    "{path}: the {} is gone, so its backups will be deleted after backup.volumes.keepFor",
+                    owner_of(path)
                 ));
             }
             let since = since.unwrap_or(now);
@@ -256,7 +284,9 @@ impl Maintenance<'_> {
     }
 
     fn remove_if_ours(&self, path: &RepositoryPath) -> Result<()> {
-        if !self.kept_ids(path)?.is_empty() {
+        if !self.kept_ids(path)?.is_empty()
+            || (path.has_objects() && !self.objects().volume_backup_times(path)?.is_empty())
+        {
             return Ok(());
         }
         match self.repositories.open(path)?.restic.probe() {
@@ -265,9 +295,16 @@ impl Maintenance<'_> {
             probed => probed?,
         }
         if !self.is_being_restored(path)? {
-            output::line(format_args!("{path}: deleting the backups of this deleted claim"));
+            output::line(format_args!(
+                "{path}: deleting the backups of this deleted {}",
+                owner_of(path)
+            ));
             self.repositories.delete(path)?;
         }
         Ok(())
     }
+}
+
+fn owner_of(path: &RepositoryPath) -> &'static str {
+    if path.has_objects() { "namespace" } else { "claim" }
 }

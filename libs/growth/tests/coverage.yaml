@@ -140,6 +140,7 @@ annotations:
   - keelson.dev/move-order
   - keelson.dev/move-status
   - keelson.dev/moves-volumes
+  - keelson.dev/namespace-restores
   - keelson.dev/off-link-addresses
   - keelson.dev/operation
   - keelson.dev/operator

@@ -1,0 +1,119 @@
+//! The namespaced resources that the cluster serves.
+
+use anyhow::Result;
+use keelson_host::cluster::api::{ApiClient, percent_encode, status_code};
+use serde::Deserialize;
+
+use super::Header;
+
+pub(super) struct Resource {
+    pub group: String,
+    pub api_version: String,
+    pub kind: String,
+    pub plural: String,
+}
+
+impl Resource {
+    pub fn collection(&self, namespace: &str) -> String {
+        let root = root(&self.api_version);
+        format!("{root}/namespaces/{}/{}", percent_encode(namespace), self.plural)
+    }
+
+    /// As for kubectl.
+    pub fn full_name(&self) -> String {
+        let name = format!("{}.{}", self.plural, self.group);
+        name.trim_end_matches('.').to_owned()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Discovery {
+    /// Those that can be listed and created, in every version. The preferred version comes first.
+    pub resources: Vec<Resource>,
+    /// The API versions whose servers do not respond.
+    pub unavailable: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Document {
+    groups: Vec<Group>,
+    resources: Vec<Entry>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Group {
+    name: String,
+    versions: Vec<Version>,
+    preferred_version: Version,
+}
+
+#[derive(Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Version {
+    group_version: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Entry {
+    name: String,
+    kind: String,
+    namespaced: bool,
+    verbs: Option<Vec<String>>,
+}
+
+impl Discovery {
+    pub async fn read(api: &ApiClient) -> Result<Self> {
+        let mut versions = vec![(String::new(), "v1".to_owned())];
+        let index: Document = serde_json::from_slice(&api.read("/apis").await?)?;
+        for mut group in index.groups {
+            // They store nothing, and are often unavailable.
+            if group.name.ends_with("metrics.k8s.io") {
+                continue;
+            }
+            group.versions.sort_by_key(|it| *it != group.preferred_version);
+            for version in group.versions {
+                versions.push((group.name.clone(), version.group_version));
+            }
+        }
+        let mut discovery = Self::default();
+        for (group, api_version) in versions {
+            let document: Document = match api.read(&root(&api_version)).await {
+                Err(error) if !is_built_in(&group) && status_code(&error).is_some() => {
+                    discovery.unavailable.push(api_version);
+                    continue;
+                }
+                body => serde_json::from_slice(&body?)?,
+            };
+            for entry in document.resources {
+                let allows = |verb: &str| entry.verbs.iter().flatten().any(|it| it == verb);
+                if entry.namespaced && !entry.name.contains('/') && allows("list") && allows("create") {
+                    discovery.resources.push(Resource {
+                        group: group.clone(),
+                        api_version: api_version.clone(),
+                        kind: entry.kind,
+                        plural: entry.name,
+                    });
+                }
+            }
+        }
+        Ok(discovery)
+    }
+
+    pub fn find(&self, header: &Header) -> Option<&Resource> {
+        let mut resources = self.resources.iter();
+        resources.find(|it| it.api_version == header.api_version && it.kind == header.kind)
+    }
+}
+
+/// A backup without the objects of such a group would be useless.
+pub(super) fn is_built_in(group: &str) -> bool {
+    !group.contains('.') || matches!(group, "rbac.authorization.k8s.io" | "networking.k8s.io")
+}
+
+fn root(api_version: &str) -> String {
+    let prefix = if api_version.contains('/') { "apis" } else { "api" };
+    format!("/{prefix}/{api_version}")
+}
