@@ -15,6 +15,7 @@ const REPORTS: &[(&str, &[&str])] = &[
     ("local status", &["daemons", "nodes"]),
     ("member list", &["members"]),
     ("migrate check", &["errors", "warnings", "restarts", "drains"]),
+    ("namespace backups", &["backups"]),
     ("pki show", &["certificates"]),
     ("preflight", &["errors", "warnings"]),
     ("status", &["units", "members", "nodes", "warnings"]),

@@ -10,8 +10,8 @@ mod manual;
 use std::process::ExitCode;
 
 use keelson_commands::{
-    backup, check, config, console, fencing, ingress, init_config, kubectl, manifests, member, pki, reset, setup,
-    status, support, token, user, virtual_address, volume, why,
+    backup, check, config, console, fencing, ingress, init_config, kubectl, manifests, member, namespace, pki, reset,
+    setup, status, support, token, user, virtual_address, volume, why,
 };
 use keelson_host::node;
 use keelson_host::system::{output, report};
@@ -72,6 +72,8 @@ enum Command {
     User(user::UserArguments),
     /// List, back up, restore and move local volumes.
     Volume(volume::VolumeArguments),
+    /// Back up and restore a namespace with its objects and volumes.
+    Namespace(namespace::NamespaceArguments),
     /// Show the status of this node and its cluster: daemons, API servers, nodes, certificates and warnings.
     Status,
     /// Test the cluster end to end with temporary pods: network, Services, DNS, NetworkPolicy, volumes and more.
@@ -115,7 +117,7 @@ fn main() -> ExitCode {
         Command::Completion { .. } => Ok(()),
         Command::Join(_) => node::rehearsal::ensure_inactive(),
         Command::Reset(_) => node::rehearsal::enter_or_disconnect(),
-        Command::Backup(_) | Command::Config(_) | Command::Volume(_) => {
+        Command::Backup(_) | Command::Config(_) | Command::Namespace(_) | Command::Volume(_) => {
             node::rehearsal::ensure_finished().and_then(|()| node::rehearsal::enter())
         }
         _ => node::rehearsal::enter(),
@@ -144,6 +146,7 @@ fn main() -> ExitCode {
         Command::Token(arguments) => token::token(&arguments),
         Command::User(arguments) => user::run(&arguments),
         Command::Volume(arguments) => volume::run(&arguments),
+        Command::Namespace(arguments) => namespace::run(&arguments),
         Command::Status => status::status(migrate::report_status),
         Command::Check(arguments) => check::run(&arguments),
         Command::Reset(arguments) => reset::reset(&arguments),

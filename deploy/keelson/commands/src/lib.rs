@@ -14,6 +14,7 @@ pub mod kubectl;
 mod legacy;
 pub mod manifests;
 pub mod member;
+pub mod namespace;
 pub mod operation;
 pub mod pki;
 mod reboot;

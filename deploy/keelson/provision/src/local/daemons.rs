@@ -26,6 +26,7 @@ pub const CONTROL_PLANE_DAEMONS: [(&str, u16); 3] = [
     ("kube-scheduler", 10259),
 ];
 pub const NODE_DAEMONS: [(&str, u16); 3] = [("kubelet", 10250), ("kube-proxy", 10249), ("keelson-gateway", 10254)];
+pub const AGENT: &str = "keelson-agent";
 
 /// The daemons that run on `node`, with their listen addresses.
 pub fn for_node(node: &LocalNode) -> Vec<(&'static str, SocketAddr)> {
@@ -63,11 +64,16 @@ pub fn prepare_runtime(cluster: &LocalCluster, node: &LocalNode, support: &Runti
     })
 }
 
-/// The part of keelson-agent that a local cluster has a use for: the list of its volume backups.
+/// The one node that runs [`agent`].
+pub fn agent_node(cluster: &LocalCluster) -> Option<LocalNode> {
+    cluster.nodes().into_iter().find(|node| node.control_plane)
+}
+
+/// The part of keelson-agent that a local cluster has a use for: the backups of volumes and namespaces.
 pub fn agent(cluster: &LocalCluster) -> Result<DaemonSpec> {
     let arguments = ["config", "agent", "--local-cluster"].map(OsString::from);
     Ok(DaemonSpec {
-        name: "keelson-agent",
+        name: AGENT,
         program: std::env::current_exe().context("cannot find the path of the keelson binary")?,
         arguments: arguments.into_iter().chain([cluster.kubeconfig().into()]).collect(),
     })

@@ -19,8 +19,10 @@ pub async fn status(dir: &Path) -> Result<()> {
         "{:<10} {:<24} {:>8}  {}",
         "NODE", "DAEMON", "PID", "STATE"
     ));
+    let agent_node = daemons::agent_node(&cluster).map(|node| node.name);
     for node in cluster.nodes() {
-        for (name, state) in daemon_states(&node, &api).await {
+        let has_agent = agent_node.as_ref() == Some(&node.name);
+        for (name, state) in daemon_states(&node, has_agent, &api).await {
             let pid = process::running(&node, name).map_or("-".to_owned(), |process| process.pid().to_string());
             keelson_host::system::report::push(
                 "daemons",
@@ -55,7 +57,7 @@ pub async fn status(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-async fn daemon_states(node: &LocalNode, api: &ApiClient) -> Vec<(&'static str, Result<String>)> {
+async fn daemon_states(node: &LocalNode, has_agent: bool, api: &ApiClient) -> Vec<(&'static str, Result<String>)> {
     let mut states = Vec::new();
     for (name, address) in daemons::for_node(node) {
         let state = match process::running(node, name) {
@@ -67,13 +69,15 @@ async fn daemon_states(node: &LocalNode, api: &ApiClient) -> Vec<(&'static str, 
         };
         states.push((name, state));
     }
-    let runtime = match process::running(node, "containerd") {
-        Some(_) => Ok("running".to_owned()),
-        None => Err(anyhow::anyhow!(
-            "not running; see {}",
-            process::log_file(node, "containerd").display()
-        )),
-    };
-    states.push(("containerd", runtime));
+    for name in ["containerd"].into_iter().chain(has_agent.then_some(daemons::AGENT)) {
+        let state = match process::running(node, name) {
+            Some(_) => Ok("running".to_owned()),
+            None => Err(anyhow::anyhow!(
+                "not running; see {}",
+                process::log_file(node, name).display()
+            )),
+        };
+        states.push((name, state));
+    }
     states
 }

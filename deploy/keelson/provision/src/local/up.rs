@@ -103,8 +103,8 @@ pub async fn up(options: UpOptions) -> Result<()> {
             .step("the nodes become ready once a pod network is installed");
     }
     up.create_objects().await?;
-    for node in up.cluster.nodes().iter().filter(|node| node.control_plane).take(1) {
-        process::ensure(&up.cluster, node, &daemons::agent(&up.cluster)?).await?;
+    if let Some(node) = daemons::agent_node(&up.cluster) {
+        process::ensure(&up.cluster, &node, &daemons::agent(&up.cluster)?).await?;
     }
     output::line(format_args!("export KUBECONFIG={}", up.cluster.kubeconfig().display()));
     Ok(())
