@@ -2,6 +2,7 @@
 
 import { patch } from "./actions.js";
 import { PODS, TABLE, findKind, json, listAll, path, poll } from "./api.js";
+import { backupSection } from "./backups.js";
 import { chainSection } from "./chain.js";
 import { componentSection } from "./components.js";
 import { describe } from "./describe.js";
@@ -219,7 +220,7 @@ export function detailsView(kind, thing, signal) {
   };
   const figures = usage(kind, thing, signal);
   const volumes = volumeSection(kind, thing, signal);
-  const body = isNode ? [figures, pods, volumes, summary, rules] : [volumes, summary, data, rules, pods, figures];
+  const body = isNode ? [figures, pods, volumes, summary, rules] : [volumes, backupSection(kind, thing, signal), summary, data, rules, pods, figures];
   const parts = [cards.element, chain?.element, components, body, rest, children(kind, thing, signal)];
   return {
     element: h(

@@ -50,9 +50,8 @@ export function inline(value) {
     .join(", ");
 }
 
-/** @param {string} title @param {string[]} columns @param {any[] | undefined} items @param {(item: any) => Child[]} cells */
-export function tableSection(title, columns, items, cells) {
-  if (!items?.length) return null;
+/** @param {string[]} columns @param {any[]} items @param {(item: any) => Child[]} cells */
+export function table(columns, items, cells) {
   const head = h(
     "thead",
     null,
@@ -69,8 +68,11 @@ export function tableSection(title, columns, items, cells) {
       cells(item).map((cell, at) => h("td", { "data-label": columns[at] }, h("div", null, cell))),
     ),
   );
-  return section(title, h("table", null, head, h("tbody", null, rows)));
+  return h("table", null, head, h("tbody", null, rows));
 }
+
+/** @param {string} title @param {string[]} columns @param {any[] | undefined} items @param {(item: any) => Child[]} cells */
+export const tableSection = (title, columns, items, cells) => (items?.length ? section(title, table(columns, items, cells)) : null);
 
 /** @param {Reference} object @param {string} [tab] @param {Record<string, string>} [query] */
 export function addressOf(object, tab, query) {

@@ -54,6 +54,7 @@ files! {
     "icon.svg": "image/svg+xml",
     "actions.js": SCRIPT,
     "api.js": SCRIPT,
+    "backups.js": SCRIPT,
     "bulk.js": SCRIPT,
     "chain.js": SCRIPT,
     "chart.js": SCRIPT,

@@ -1,9 +1,10 @@
-// What the console, `keelson volume list` and the metrics say about volumes.
+// What the console, `keelson volume list` and the metrics say about volumes, and the console's backups and restores.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import { writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { api, apply, card, check, eventually, kubectl, link, manifests, run, visit } from "./console-support.mjs";
+import { api, apply, card, check, eventually, folder, kubectl, link, manifests, open, press, run, startConsole, visit } from "./console-support.mjs";
 
 const { object, deployment, claim } = manifests("shop");
 const clusterObject = manifests(undefined).object;
@@ -27,7 +28,7 @@ function localVolume(name, node, state) {
 
 const restore = { id: "1", repository: "r", snapshot: "a", takenAt: "2026-01-02T03:04:05Z", bytes: 1000 };
 apply(
-  clusterObject("v1", "Namespace", "shop"),
+  clusterObject("v1", "Namespace", "shop", { metadata: { annotations: { "keelson.dev/backup": "false" } } }),
   // It has no kubelet, which would overwrite the reports.
   clusterObject("v1", "Node", "silent"),
   claim("uploads", "standard"),
@@ -54,6 +55,38 @@ async function metrics() {
   const url = `https://${node.status.addresses[0].address}:10257/metrics`;
   return execFileSync("curl", ["-sfk", "--noproxy", "*", "--cert", certificate, "--key", key, url], { encoding: "utf8" });
 }
+
+/** The page of the claim `team/data`, for an account that has only this role in the namespace. */
+async function claimPageAs(role) {
+  kubectl(`create serviceaccount ${role} -n team`);
+  kubectl(`create rolebinding ${role} --clusterrole=${role} --serviceaccount=team:${role} -n team`);
+  const config = JSON.parse(kubectl("config view --raw --flatten -o json"));
+  config.users[0].user = { token: kubectl(`create token ${role} -n team`).trim() };
+  config.contexts[0].context.namespace = "team";
+  writeFileSync(join(folder, role), JSON.stringify(config));
+  const page = await open();
+  await page.goto(await startConsole(`--kubeconfig=${join(folder, role)}`));
+  await page.getByRole("heading", { name: "Overview of team" }).waitFor();
+  await visit(page, "object/core/persistentvolumeclaims/team/data");
+  return page;
+}
+
+const SLOW = 180000;
+const TEAM = "/apis/keelson.dev/v1/namespaces/team";
+const backupsOf = (page) => page.locator("section").filter({ has: page.getByRole("heading", { name: "Backups", exact: true }) });
+const row = (page, text) => backupsOf(page).getByRole("row").filter({ hasText: text });
+const shows = (locator, pattern) => eventually(async () => assert.match(await locator.textContent(), pattern), SLOW);
+const inPod = (script) => execFileSync("kubectl", ["exec", "-n", "team", "deployment/db", "--", "sh", "-c", script], { encoding: "utf8", stdio: "pipe" });
+
+async function backUp(page, name, { keep = false } = {}) {
+  await press(page, "Back up now");
+  const dialog = page.getByRole("dialog");
+  await dialog.getByLabel("Name (optional)").fill(name);
+  await dialog.getByRole("checkbox").setChecked(keep);
+  await press(dialog, "Back up");
+}
+
+let editor;
 
 const tests = {
   async "the command lists every volume"(page) {
@@ -106,6 +139,75 @@ const tests = {
     assert.match(exported, /^keelson_volume_backup_enabled\{.*"uploads"\} 0$/m);
     kubectl("delete -n shop pvc/archive pv/pvc-archive");
     await eventually(async () => assert.doesNotMatch(await metrics(), /archive/));
+  },
+
+  async "a user with the role edit takes a backup of a pod's claims"() {
+    const team = manifests("team");
+    const names = ["data", "log"];
+    apply(
+      clusterObject("v1", "Namespace", "team"),
+      names.map((name) => team.claim(name, "standard")),
+      team.deployment(
+        "db",
+        { volumeMounts: names.map((name) => ({ name, mountPath: `/${name}` })) },
+        { volumes: names.map((name) => ({ name, persistentVolumeClaim: { claimName: name } })) },
+      ),
+    );
+    await eventually(() => inPod("echo first | tee /data/file /log/file"), SLOW);
+    editor = await claimPageAs("edit");
+    await shows(backupsOf(editor), /This claim has no backups/);
+    await backUp(editor, "before-upgrade", { keep: true });
+    await shows(row(editor, "group of 2"), /before-upgrade[\d.]+ \w*Bkeptgroup of 2/);
+    await api("PATCH", `${TEAM}/volumebackups/before-upgrade/status`, { status: { backup: { inconsistent: true } } });
+    await shows(row(editor, "before-upgrade"), /inconsistent/);
+    await check(editor, "backups");
+  },
+
+  async "a backup is restored as a new claim, but not under a name that is in use"() {
+    for (const name of ["log", "copy"]) {
+      await press(row(editor, "group of 2"), "Restore as new claim");
+      await editor.getByLabel("Name of the new claim").fill(name);
+      await press(editor, "Create claim");
+    }
+    await editor.getByText("The claim log already exists").waitFor();
+    await shows(row(editor, "Restore copy-"), /Succeeded/);
+    await eventually(() => assert.equal(kubectl("get pvc copy -n team -o jsonpath={.status.phase}"), "Bound"));
+  },
+
+  async "a restore says what it replaces, and restores the whole group"() {
+    inPod("echo second | tee /data/file /log/file");
+    await eventually(async () => assert.ok((await api("GET", `${TEAM}/volumebackups`)).items.some(({ spec, status }) => spec.claimName === "log" && status?.backup)));
+    const dialog = editor.getByRole("dialog", { name: "Replace the data of 2 claims?" });
+    await press(row(editor, "group of 2"), "Restore");
+    await shows(dialog, /backed up together.*(datalog|logdata).*--undo.*pods are deleted.*db-.*The backup of data is inconsistent/s);
+    await check(editor, "backups-confirmation");
+    await press(dialog, "Cancel");
+    assert.equal((await api("GET", `${TEAM}/volumerestores`)).items.length, 1);
+    await press(row(editor, "group of 2"), "Restore");
+    await press(dialog, "Replace data");
+    for (const name of ["data", "log"]) await shows(row(editor, `Restore ${name}-`), /Succeeded/);
+    await eventually(() => assert.equal(inPod("cat /data/file /log/file"), "first\nfirst\n"), SLOW);
+  },
+
+  async "a backup that fails shows why, as text"() {
+    kubectl("annotate namespace team keelson.dev/backup=false");
+    await eventually(() => assert.match(keelson("volume", "list", "--namespace", "team"), /^team\/data .* not backed up/m));
+    await backUp(editor, "refused");
+    await shows(row(editor, "refused"), /Failed.*excluded from backups/);
+    await api("PATCH", `${TEAM}/volumebackups/refused/status`, { status: { message: MARKUP } });
+    await row(editor, MARKUP).waitFor();
+    await editor.setViewportSize({ width: 390, height: 844 });
+    await check(editor, "backups-phone");
+    assert.ok(await editor.locator(".content").evaluate((content) => content.scrollWidth <= innerWidth), "it fits a phone");
+    await editor.close();
+  },
+
+  async "a user with the role view sees the backups, and cannot use the buttons"() {
+    const page = await claimPageAs("view");
+    await shows(row(page, "group of 2"), /before-upgrade/);
+    for (const name of ["Back up now", "Restore as new claim", "Restore"]) {
+      await eventually(async () => assert.ok(await backupsOf(page).getByRole("button", { name, exact: true }).isDisabled(), name));
+    }
   },
 };
 

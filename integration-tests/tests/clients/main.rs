@@ -30,7 +30,16 @@ fn console_workflows_work_in_chromium() {
 
 #[test]
 fn volumes_are_visible_in_chromium_the_command_and_the_metrics() {
-    console("console-volumes.mjs");
+    require_programs(&["restic"]);
+    let backups = tempfile::tempdir_in("/srv").expect("a directory for the backups");
+    let config = format!(
+        "apiVersion: config.keelson.dev/v1
+kind: ClusterConfiguration
+backup: {{folder: {}, passphrase: secret, volumes: {{}}}}",
+        backups.path().display()
+    );
+    isolate_network();
+    console_in("console-volumes.mjs", &Cluster::with_config(&config));
 }
 
 #[test]
@@ -121,6 +130,10 @@ fn node_script(tool_name: &str, name: &str) -> Command {
 }
 
 fn console(name: &str) {
+    console_in(name, &start_cluster());
+}
+
+fn console_in(name: &str, cluster: &Cluster) {
     require_programs(&["node", "chromium"]);
     // A directory of its own, because these tests share a module and run at the same time.
     let directory = tempfile::tempdir().expect("a directory");
@@ -134,7 +147,7 @@ fn console(name: &str) {
     if name == "console.mjs" {
         node.env("PROMETHEUS", tool("prometheus").join("usr/bin/prometheus"));
     }
-    succeed(&mut node, &start_cluster());
+    succeed(&mut node, cluster);
 }
 
 fn ansible(cluster: &Cluster) {
