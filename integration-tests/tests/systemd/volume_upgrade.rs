@@ -68,6 +68,7 @@ fn release_5f10baa_hands_over_backups_and_moves_in_both_directions() {
     run(one, &format!("{KEELSON} volume restore {CLAIM} --backup {id} --yes"));
     assert_eq!(read(two), "first");
     wait_for(one, PLACEMENT, "Running on two");
+    restore_from_catalog(one, two, id);
     run(one, "systemctl start keelson-backup");
     wait_for(one, "journalctl -u keelson-volume-maintenance", "data-db-0: verified");
     scenario.fail_maintenance();
@@ -198,6 +199,21 @@ impl Scenario {
         wait_for(source, "echo left=$(ls -A /var/lib/keelson/volumes | wc -l)", "left=0");
         wait_for(&self.one, HELPERS, "helpers=0");
     }
+}
+
+/// The release records no namespace in a backup, so only the claim's UID shows whose it is.
+fn restore_from_catalog(server: &Machine, owner: &Machine, id: &str) {
+    eprintln!("--- the backup of the release has a VolumeBackup, which is restored");
+    let list = "kubectl get -n shop volumebackups -o custom-columns=ID:.status.backup.id,NAME:.metadata.name";
+    wait_for(server, list, id);
+    let name = run(server, &format!("{list} | awk '/^{id}/ {{print $2}}'"));
+    write(owner, "changed");
+    run(
+        server,
+        &format!("{KEELSON} volume restore {CLAIM} --backup {} --yes", name.trim()),
+    );
+    assert_eq!(read(owner), "first");
+    wait_for(server, PLACEMENT, "Running on two");
 }
 
 fn write(owner: &Machine, text: &str) {
