@@ -42,6 +42,7 @@ LIFECYCLE = "binary(=systemd) & test(=lifecycle::cluster_survives_a_year_of_oper
 LIFECYCLE_PLAN = "binary(=systemd) & test(/^lifecycle::plan::/)"
 SYSTEMD = f"binary(=systemd) - {any_of(INSTALLATION, UPGRADE, KERNEL, PLATFORMS, MIGRATION, LIFECYCLE, LIFECYCLE_PLAN)}"
 OLD_KUBECTL = "binary(=cluster) & test(old_kubectl)"
+MARIADB = "binary(=cluster) & test(/^volume_backups::mariadb::/)"
 CLUSTERS = any_of(
     OLD_KUBECTL,
     "binary(=cluster) & test(three_node_cluster)",
@@ -110,14 +111,17 @@ FULL: dict[str, Part] = {
             "ansible",
             "k9s",
             "prometheus",
-            # The PostgreSQL image, and the root file system from which it is built.
+            "s3-client",
+            "s3-server",
+            # The database images, and the root file system from which they are built.
             "debian-host",
             "manual-software",
+            "mariadb-image",
         ),
         files=(f"{TESTS}/cluster", f"{TESTS}/clients"),
         covers=(
             *("apiserver", "gateway", "kube-proxy", "kubelet", "deploy/grafana", "deploy/keelson", "deploy/prometheus"),
-            *("libs/keelson-api", "libs/keelson-host"),
+            *(*HOST_CRATES, "controller-manager/storage", "libs/keelson-api"),
             *("libs/check-pod", "libs/diagnosis", "libs/local-volumes", "libs/volume-backup", "libs/volume-planning"),
         ),
     ),
@@ -333,6 +337,7 @@ SKIPPABLE: dict[str, str] = {
     "manual-software": any_of(
         "binary(=systemd) & test(/^(manual::(tasks|tutorial)|migration|rehearsal)::/)", LIFECYCLE
     ),
+    "mariadb-image": MARIADB,
     "nginx": NGINX_COMPARISON,
     "oauth2-proxy": "test(/^applications::oauth2_/)",
     "old-kubectl": any_of(OLD_KUBECTL, SYSTEMD, UPGRADE, MIGRATION, LIFECYCLE, KERNEL, PLATFORMS),
@@ -348,9 +353,11 @@ SKIPPABLE: dict[str, str] = {
     "release-d361a4c": f"({UPGRADE}) - test(release_5f10baa_)",
     "release-5f10baa": any_of(UPGRADE, LIFECYCLE, f"{PLATFORMS} & test(::previous_release_)"),
     "release-f2230b6": "test(release_f2230b6_)",
-    "s3-client": any_of("binary(=systemd) & test(/^(rehearsal|volume_backup)::/)", LIFECYCLE),
+    "s3-client": any_of("binary(=systemd) & test(/^(rehearsal|volume_backup)::/)", LIFECYCLE, MARIADB),
     "s3-server": any_of(
-        "binary(=systemd) & test(/^(s3|cluster_services|rehearsal|volume_backup|manual::tutorial)::/)", LIFECYCLE
+        "binary(=systemd) & test(/^(s3|cluster_services|rehearsal|volume_backup|manual::tutorial)::/)",
+        LIFECYCLE,
+        MARIADB,
     ),
     "stream-client": "test(/^node::streams::/)",
     "systemd-resolved": "test(/^node_network::dns_/)",

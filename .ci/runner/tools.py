@@ -24,6 +24,7 @@ RELEASES = (
 )
 UPSTREAM_MODULE = "integration-tests/upstream"
 IMAGES = "integration-tests/tests/systemd/images"
+MARIADB_IMAGE = "integration-tests/tests/cluster/volume_backups/mariadb.sh"
 GO_VERSION = "1.26.8"
 # The go.sum hashes of the module golang.org/toolchain, in which the Go project publishes its releases.
 GO_CHECKSUMS = {
@@ -305,6 +306,9 @@ TOOLS: dict[str, Tool] = {
     ),
     "libfaketime": debian("libfaketime"),
     "manual-software": Tool(f'bash "$REPOSITORY/{IMAGES}/manual.sh" ../debian-host/root', sources=f"{IMAGES}/*"),
+    "mariadb-image": Tool(
+        f'bash "$REPOSITORY/{MARIADB_IMAGE}" ../debian-host/root', sources=f"{MARIADB_IMAGE} {IMAGES}/functions.sh"
+    ),
     "mdbook": crate("mdbook", "0.5.2"),
     "nginx": debian("nginx"),
     "nginx-mainline": conda("nginx=1.31.1"),

@@ -22,6 +22,12 @@ impl Kubectl {
         Self { program, kubeconfig }
     }
 
+    /// The same program as another user.
+    #[must_use]
+    pub fn with_kubeconfig(self, kubeconfig: PathBuf) -> Self {
+        Self { kubeconfig, ..self }
+    }
+
     /// The command, not yet started.
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(&self.program);
