@@ -121,7 +121,7 @@ function consequences(backup, targets, pods) {
   return [
     h("p", null, targets.length > 1 ? "These claims were backed up together, and return" : "This claim returns", " to the data of ", timeOf(backup), ":"),
     h("ul", null, claims),
-    h("p", null, prose("Everything written since then leaves the volumes. `keelson volume restore --undo` returns to the replaced data.")),
+    h("p", null, prose("The present data is set aside on its node for up to 7 days. Until then, `keelson volume restore --undo` returns to it.")),
     pods.length > 0 && [
       h("p", null, "These pods are deleted, regardless of disruption budgets. New ones wait until the data is complete:"),
       h("ul", null, deleted),
@@ -144,7 +144,7 @@ async function restoreInPlace(backup) {
   // If a request fails, the group stays incomplete, and none of its restores starts.
   const group = names.length > 1 ? { name: crypto.getRandomValues(new Uint32Array(2)).join("-"), size: names.length } : undefined;
   for (const { member, claim } of targets) {
-    const overwrite = claim && { notAfter, deleteData: true, claimUID: claim.metadata.uid };
+    const overwrite = claim && { notAfter, keepData: true, claimUID: claim.metadata.uid };
     await create(RESTORES, namespace, { ...restoreSpec(member, member.spec.claimName), group, overwrite });
   }
   return `Restoring ${names.join(", ")}`;

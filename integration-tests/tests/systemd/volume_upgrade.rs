@@ -31,6 +31,9 @@ spec: {minAvailable: 1, selector: {matchLabels: {app: db}}}
 const HELPERS: &str = "echo helpers=$(kubectl get pv -o name | grep -c /move-)";
 const TASKS: &str = "echo tasks=$(kubectl get volumetasks -o name | wc -l)";
 const VOLUME: &str = "kubectl get pv $(kubectl get -n shop pvc data-db-0 -o jsonpath={.spec.volumeName})";
+/// These two leave out the data that a restore has set aside.
+const DIRECTORY: &str = "/var/lib/keelson/volumes/pvc-????????-????-????-????-????????????";
+const LEFT: &str = "echo left=$(ls -A /var/lib/keelson/volumes | grep -vcF .replaced-)";
 
 struct Scenario {
     one: Machine,
@@ -196,7 +199,7 @@ impl Scenario {
         run(&self.one, "kubectl delete -n shop poddisruptionbudget db");
         wait_for(&self.one, PLACEMENT, &format!("Running on {target_name}"));
         assert_eq!(read(target), text);
-        wait_for(source, "echo left=$(ls -A /var/lib/keelson/volumes | wc -l)", "left=0");
+        wait_for(source, LEFT, "left=0");
         wait_for(&self.one, HELPERS, "helpers=0");
     }
 }
@@ -217,12 +220,9 @@ fn restore_from_catalog(server: &Machine, owner: &Machine, id: &str) {
 }
 
 fn write(owner: &Machine, text: &str) {
-    run(
-        owner,
-        &format!("cd /var/lib/keelson/volumes/pvc-*; printf {text} >file"),
-    );
+    run(owner, &format!("cd {DIRECTORY}; printf {text} >file"));
 }
 
 fn read(owner: &Machine) -> String {
-    run(owner, "cat /var/lib/keelson/volumes/pvc-*/file")
+    run(owner, &format!("cat {DIRECTORY}/file"))
 }

@@ -139,7 +139,7 @@ fn restore_in_place(fixture: &Fixture, original: &str) {
         fixture.backup_ids(DISK).len() == 2
     });
     let restore = format!("restore {DATA} --backup {}", &ids[0][..8]);
-    fixture.assert_fails(&restore, "deletes the volume's present data");
+    fixture.assert_fails(&restore, "use --yes");
     assert_eq!(fixture.in_pod("cat /data/later"), "later\n");
 
     eprintln!("--- the command and the kubelet are killed");
@@ -169,7 +169,7 @@ fn restore_in_place(fixture: &Fixture, original: &str) {
         &format!("stat -c %b {}", fixture.path_of(DISK).display()),
     );
     assert!(blocks.trim().parse::<u64>().expect("a number") < 100, "{blocks}");
-    eventually("the old data is gone", || !work_directory.exists());
+    eventually("the work files are gone", || !work_directory.exists());
 
     eprintln!("--- a cluster from an old backup repeats a completed request, and then a cancelled one");
     fixture.in_pod("echo newer > /data/newer");

@@ -152,7 +152,7 @@ impl Fixture {
 
     fn backup_ids(&self, claim: &str) -> Vec<String> {
         let report: Value = serde_json::from_str(&self.volume(&format!("backups {claim} -o json"))).expect("JSON");
-        let backups = report["backups"].as_array().expect("a list").iter();
+        let backups = report["backups"].as_array().into_iter().flatten();
         backups
             .map(|backup| backup["id"].as_str().expect("an ID").to_owned())
             .collect()
