@@ -31,6 +31,9 @@ spec: {minAvailable: 1, selector: {matchLabels: {app: db}}}
 const HELPERS: &str = "echo helpers=$(kubectl get pv -o name | grep -c /move-)";
 const TASKS: &str = "echo tasks=$(kubectl get volumetasks -o name | wc -l)";
 const VOLUME: &str = "kubectl get pv $(kubectl get -n shop pvc data-db-0 -o jsonpath={.spec.volumeName})";
+/// These two leave out the data that a restore has set aside.
+const DIRECTORY: &str = "/var/lib/keelson/volumes/pvc-????????-????-????-????-????????????";
+const LEFT: &str = "echo left=$(ls -A /var/lib/keelson/volumes | grep -vcF .replaced-)";
 
 struct Scenario {
     one: Machine,
@@ -68,6 +71,7 @@ fn release_5f10baa_hands_over_backups_and_moves_in_both_directions() {
     run(one, &format!("{KEELSON} volume restore {CLAIM} --backup {id} --yes"));
     assert_eq!(read(two), "first");
     wait_for(one, PLACEMENT, "Running on two");
+    restore_from_catalog(one, two, id);
     run(one, "systemctl start keelson-backup");
     wait_for(one, "journalctl -u keelson-volume-maintenance", "data-db-0: verified");
     scenario.fail_maintenance();
@@ -195,18 +199,30 @@ impl Scenario {
         run(&self.one, "kubectl delete -n shop poddisruptionbudget db");
         wait_for(&self.one, PLACEMENT, &format!("Running on {target_name}"));
         assert_eq!(read(target), text);
-        wait_for(source, "echo left=$(ls -A /var/lib/keelson/volumes | wc -l)", "left=0");
+        wait_for(source, LEFT, "left=0");
         wait_for(&self.one, HELPERS, "helpers=0");
     }
 }
 
-fn write(owner: &Machine, text: &str) {
+/// The release records no namespace in a backup, so only the claim's UID shows whose it is.
+fn restore_from_catalog(server: &Machine, owner: &Machine, id: &str) {
+    eprintln!("--- the backup of the release has a VolumeBackup, which is restored");
+    let list = "kubectl get -n shop volumebackups -o custom-columns=ID:.status.backup.id,NAME:.metadata.name";
+    wait_for(server, list, id);
+    let name = run(server, &format!("{list} | awk '/^{id}/ {{print $2}}'"));
+    write(owner, "changed");
     run(
-        owner,
-        &format!("cd /var/lib/keelson/volumes/pvc-*; printf {text} >file"),
+        server,
+        &format!("{KEELSON} volume restore {CLAIM} --backup {} --yes", name.trim()),
     );
+    assert_eq!(read(owner), "first");
+    wait_for(server, PLACEMENT, "Running on two");
+}
+
+fn write(owner: &Machine, text: &str) {
+    run(owner, &format!("cd {DIRECTORY}; printf {text} >file"));
 }
 
 fn read(owner: &Machine) -> String {
-    run(owner, "cat /var/lib/keelson/volumes/pvc-*/file")
+    run(owner, &format!("cat {DIRECTORY}/file"))
 }
