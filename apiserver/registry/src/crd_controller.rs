@@ -162,22 +162,27 @@ impl CrdController {
     }
 
     /// Reconciles every CRD's status and starts the cleanup of terminating ones.
+    ///
+    /// A write cannot be conditional on a CRD that its server has not seen yet. A later CRD therefore gets no name before
+    /// the earlier ones of its group are settled, which makes the write of a lagging server conflict.
     async fn reconcile_status(&mut self) {
-        let keys: Vec<String> = self.crds.keys().cloned().collect();
+        let mut keys: Vec<String> = self.crds.keys().cloned().collect();
+        keys.sort_by_key(|key| self.crds[key].entry.revision);
+        let mut unsettled_groups = Vec::new();
         for key in keys {
             let Some(crd) = self.crds.get(&key) else { continue };
             if meta::is_deleting(&crd.value) {
                 self.start_cleanup(&key);
                 continue;
             }
-            if status::is_status_current(&crd.value) {
+            let group = crd.value.at("/spec/group").cloned();
+            if status::is_status_current(&crd.value) || unsettled_groups.contains(&group) {
                 continue;
             }
-            let group = crd.value.at("/spec/group");
             let others: Vec<&CachedCrd> = self
                 .crds
                 .iter()
-                .filter(|(other, crd)| **other != key && crd.value.at("/spec/group") == group)
+                .filter(|(other, crd)| **other != key && crd.value.at("/spec/group") == group.as_ref())
                 .map(|(_, crd)| crd)
                 .collect();
             let values: Vec<&Value> = others.iter().map(|crd| &crd.value).collect();
@@ -196,17 +201,20 @@ impl CrdController {
                 key: crd.entry.key.to_string(),
                 expect: KeyExpectation::Revision(crd.entry.revision),
             });
-            self.write_status(&key, settled, conditions.collect()).await;
+            if !self.write_status(&key, settled, conditions.collect()).await {
+                unsettled_groups.push(group);
+            }
         }
     }
 
-    /// Serves the kinds before writing the status, so that a client that sees `Established` can use them.
-    async fn write_status(&mut self, key: &str, settled: Value, conditions: Vec<TxnCondition>) {
+    /// Serves the kinds before writing the status, so that a client that sees `Established` can use them. Returns
+    /// whether the status is stored.
+    async fn write_status(&mut self, key: &str, settled: Value, conditions: Vec<TxnCondition>) -> bool {
         let value = match self.kind.encode(&settled) {
             Ok(value) => value,
             Err(error) => {
                 tracing::error!(key, %error, "cannot encode CRD status");
-                return;
+                return false;
             }
         };
         let (summary, schemas) = split_schemas(settled);
@@ -232,15 +240,19 @@ impl CrdController {
         match self.registry.store().transact(txn).await {
             Ok(TxnOutcome::Committed { entries, .. }) => {
                 let (Some(Some(entry)), Some(crd)) = (entries.into_iter().next(), self.crds.get_mut(key)) else {
-                    return;
+                    return false;
                 };
                 crd.value = summary;
                 meta::metadata_mut(&mut crd.value).insert("resourceVersion".into(), entry.revision.to_string().into());
                 crd.entry = entry;
+                true
             }
             // Another server won or the CRD changed; an event will follow.
-            Ok(TxnOutcome::Conflict { .. }) => {}
-            Err(error) => tracing::warn!(key, %error, "cannot write CRD status"),
+            Ok(TxnOutcome::Conflict { .. }) => false,
+            Err(error) => {
+                tracing::warn!(key, %error, "cannot write CRD status");
+                false
+            }
         }
     }
 

@@ -683,17 +683,34 @@ async fn openapi_and_metadata_include_custom_kinds() {
     server.stop().await;
 }
 
+fn rival(i: usize) -> Value {
+    let mut crd = crd();
+    crd["metadata"]["name"] = format!("foos{i}.a.example").into();
+    crd["spec"]["names"] = json!({"plural": format!("foos{i}"), "singular": format!("foo{i}"), "kind": "Foo"});
+    crd
+}
+
+/// Otherwise, a server that has seen only the earlier one could give both the name.
+#[tokio::test(flavor = "multi_thread")]
+async fn earlier_crd_gets_a_contested_name() {
+    let (server, admin) = TestApiServer::start().await;
+    let path = |i: usize| format!("{CRDS}/foos{i}.a.example");
+    establish(&admin, rival(2)).await;
+    for i in [1, 0] {
+        admin.create(CRDS, rival(i)).await;
+        until(&admin, &path(i), |_, crd| condition(crd, "NamesAccepted") == "False").await;
+    }
+    admin.call(Method::DELETE, &path(2), "", Value::Null).await;
+    until(&admin, &path(1), |_, crd| condition(crd, "Established") == "True").await;
+    assert_eq!(condition(&admin.get(&path(0)).await.1, "NamesAccepted"), "False");
+    server.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn crds_propagate_to_all_servers() {
     let (servers, clients): (Vec<TestApiServer>, Vec<TestClient>) =
         TestApiServer::replicas(|_| {}).await.into_iter().unzip();
     // All request the same kind, each through its own server; one wins.
-    let rival = |i: usize| {
-        let mut crd = crd();
-        crd["metadata"]["name"] = format!("foos{i}.a.example").into();
-        crd["spec"]["names"] = json!({"plural": format!("foos{i}"), "singular": format!("foo{i}"), "kind": "Foo"});
-        crd
-    };
     let (a, b, c) = tokio::join!(
         clients[0].create(CRDS, rival(0)),
         clients[1].create(CRDS, rival(1)),
