@@ -38,10 +38,7 @@ impl LiveCluster<'_> {
 
     /// One of the operation's nodes, without listing all.
     pub async fn listed(&self, name: &str) -> Result<ClusterNode> {
-        let list = json!({"items": [self.existing_node(name).await?.to_value()]});
-        let node = nodes::parse_nodes(&list, &json!({}))
-            .pop()
-            .context("the node has no address")?;
+        let node = ClusterNode::from_object(&self.existing_node(name).await?).context("the node has no address")?;
         Ok(ClusterNode {
             control_plane: self.is_control_plane(name),
             ..node

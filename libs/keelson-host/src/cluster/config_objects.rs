@@ -8,7 +8,6 @@ use serde_json::{Map, json};
 
 use super::api::ApiClient;
 use super::load_balancing::{API_KEY, SERVICES_KEY};
-use super::typed::readable_items;
 use crate::config::nodes::NodeSettings;
 use crate::config::{ACME_KEYS, ClusterConfig};
 
@@ -159,8 +158,10 @@ pub async fn update_node(api: &ApiClient, name: &str, old: &NodeSettings, new: &
 
 /// Labels the nodes that have joined since the last call. A kubelet may not give itself labels such as its role.
 pub async fn label_new_nodes(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
-    let nodes = api.get(&format!("/api/v1/nodes?labelSelector=%21{LABELED}")).await?;
-    for node in readable_items::<Node>(&nodes) {
+    for node in api
+        .list_labeled::<Node>("/api/v1/nodes", &format!("!{LABELED}"))
+        .await?
+    {
         let name = node.name();
         let mut labels = NodeSettings::new(config, name, false).labels;
         labels.insert(LABELED.into(), "true".into());

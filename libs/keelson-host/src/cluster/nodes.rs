@@ -11,7 +11,6 @@ use api::core::v1::{Endpoints, Node};
 use serde_json::Value;
 
 use super::api::{ApiClient, percent_encode};
-use super::typed::readable_items;
 
 /// Where running API servers publish their addresses.
 pub const API_ENDPOINTS_PATH: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
@@ -31,7 +30,7 @@ pub struct ClusterNode {
 
 impl ClusterNode {
     /// `None` until the node has reported an internal IP.
-    fn from_object(node: &Node) -> Option<Self> {
+    pub fn from_object(node: &Node) -> Option<Self> {
         let addresses = node.status.as_ref()?.addresses.as_ref()?;
         let internal = addresses.iter().find(|address| address.type_ == "InternalIP")?;
         Some(Self {
@@ -73,16 +72,15 @@ pub fn boot_id(node: &Node) -> &str {
 }
 
 pub async fn list(api: &ApiClient) -> Result<Vec<ClusterNode>> {
-    let nodes = api.get("/api/v1/nodes").await?;
+    let nodes = api.list_objects("/api/v1/nodes").await?;
     let endpoints = api.get(API_ENDPOINTS_PATH).await?;
     Ok(parse_nodes(&nodes, &endpoints))
 }
 
 /// Control plane nodes are recognized by their label, which is set a few seconds after startup, or by their API
 /// server's endpoint while it runs.
-pub fn parse_nodes(nodes: &Value, endpoints: &Value) -> Vec<ClusterNode> {
+fn parse_nodes(objects: &[Node], endpoints: &Value) -> Vec<ClusterNode> {
     let servers = servers(endpoints);
-    let objects: Vec<Node> = readable_items(nodes);
     let mut nodes: Vec<ClusterNode> = objects.iter().filter_map(ClusterNode::from_object).collect();
     for server in servers {
         // A worker can report a control plane node's address as its own.
@@ -207,13 +205,14 @@ mod tests {
                 },
             })
         };
-        let nodes = json!({ "items": [
+        let nodes = [
             node("one", "10.0.0.1", json!({ CONTROL_PLANE_LABEL: "" }), "Unknown"),
             node("two", "10.0.0.2", json!({}), "True"),
             node("three", "10.0.0.3", json!({}), "True"),
             node("impostor", "10.0.0.1", json!({}), "True"),
-            { "metadata": { "name": "new" } },
-        ]});
+            json!({ "metadata": { "name": "new" } }),
+        ];
+        let nodes = nodes.map(|node| Node::from_value(node).unwrap());
         let endpoints = json!({ "subsets": [{ "addresses": [{ "ip": "10.0.0.1" }, { "ip": "10.0.0.2" }] }] });
         let expected = [
             neighbour("one", 1, true, "Unknown"),

@@ -18,7 +18,7 @@ use time::format_description::well_known::Rfc3339;
 use super::api::ApiClient;
 use super::sealed::{self, KeyFiles};
 use super::token::JoinToken;
-use super::typed::{readable_items, secret_value};
+use super::typed::secret_value;
 
 const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
 const RBAC_PATH: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/kube-system";
@@ -80,11 +80,8 @@ pub struct JoinTokenInfo {
 
 pub async fn list(api: &ApiClient) -> Result<Vec<JoinTokenInfo>> {
     let query = "fieldSelector=type%3Dbootstrap.kubernetes.io%2Ftoken";
-    let tokens = api.get(&format!("{SECRETS_PATH}?{query}")).await?;
-    Ok(readable_items::<Secret>(&tokens)
-        .iter()
-        .map(parse_token_secret)
-        .collect())
+    let tokens: Vec<Secret> = api.list_objects(&format!("{SECRETS_PATH}?{query}")).await?;
+    Ok(tokens.iter().map(parse_token_secret).collect())
 }
 
 /// Revokes a token and returns whether it existed.

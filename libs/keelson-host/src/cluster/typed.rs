@@ -1,17 +1,11 @@
 //! Reads built-in kinds as typed objects.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use api::Object;
 use api::core::v1::Secret;
 use serde_json::Value;
 
 use super::api::{ApiClient, is_not_found};
-
-/// The items of a list response that are objects of this kind.
-pub(super) fn readable_items<K: Object>(list: &Value) -> Vec<K> {
-    let items = list["items"].as_array().into_iter().flatten();
-    items.filter_map(|item| K::from_value(item.clone()).ok()).collect()
-}
 
 pub(super) fn secret_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a [u8]> {
     Some(secret.data.as_ref()?.get(key)?.0.as_slice())
@@ -27,7 +21,9 @@ impl ApiClient {
     pub async fn get_object<K: Object>(&self, path: &str) -> Result<Option<K>> {
         match self.get(path).await {
             Err(error) if is_not_found(&error) => Ok(None),
-            object => Ok(Some(K::from_value(object?)?)),
+            object => K::from_value(object?)
+                .map(Some)
+                .with_context(|| format!("cannot read {path}")),
         }
     }
 
@@ -37,6 +33,10 @@ impl ApiClient {
 
     pub async fn list_labeled<K: Object>(&self, path: &str, label_selector: &str) -> Result<Vec<K>> {
         let objects = self.list(path, label_selector).await?.into_iter();
-        Ok(objects.map(K::from_value).collect::<Result<_, _>>()?)
+        let decode = |object: Value| {
+            let name = object["metadata"]["name"].to_string();
+            K::from_value(object).with_context(|| format!("cannot read {name} in {path}"))
+        };
+        objects.map(decode).collect()
     }
 }
