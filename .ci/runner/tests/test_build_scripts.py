@@ -31,6 +31,20 @@ class BuildScriptsTest(unittest.TestCase):
         before = ["--crate-name", "api", "--out-dir", str(self.directory), "-C", "extra-filename=-1f"]
         arguments = [*before, "-C", "incremental=cache", "lib.rs"]
         command = [ROOT / ".cargo/rustc-wrapper", "printf", "%s\\n", *arguments]
-        self.assertEqual(subprocess.check_output(command, text=True).splitlines(), [*before, "lib.rs"])
+        self.assertEqual(subprocess.check_output(command, text=True).splitlines()[:-2], [*before, "lib.rs"])
         (self.directory / "api-1f.d").touch()
         self.assertEqual(subprocess.check_output(command, text=True).splitlines(), arguments)
+
+    def test_codegen_units_follow_the_cpus_unless_the_profile_sets_them(self):
+        crate = ["--crate-name", "api", "--out-dir", str(self.directory)]
+        for arguments, cpus, added in [
+            (crate, 2, ["-C", "codegen-units=2"]),
+            (crate, 64, ["-C", "codegen-units=16"]),
+            ([*crate, "--cap-lints", "allow"], 64, ["-C", "codegen-units=1"]),
+            ([*crate, "-C", "codegen-units=3"], 2, []),
+            (["-vV"], 2, []),
+        ]:
+            command = [ROOT / ".cargo/rustc-wrapper", "printf", "%s\\n", *arguments]
+            # nproc prints this variable.
+            output = subprocess.check_output(command, text=True, env={**os.environ, "OMP_NUM_THREADS": str(cpus)})
+            self.assertEqual(output.splitlines(), [*arguments, *added])
