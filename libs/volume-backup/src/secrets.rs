@@ -46,7 +46,9 @@ pub struct Settings {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeCredentials {
-    pub destination: Destination,
+    /// `None` if the cluster has no volume backups of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<Destination>,
     /// By the UID of the repository's claim.
     pub passwords: BTreeMap<String, String>,
     /// Of all uploads of the node together.

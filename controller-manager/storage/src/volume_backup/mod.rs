@@ -170,7 +170,13 @@ impl VolumeBackupController {
                 volume.times = self.timetable.of_claim(claim.name(), &schedules, &cluster.settings);
             }
         }
-        let plan = plan::plan(cluster.as_ref(), has_node, observed, Timestamp::now());
+        let plan = plan::plan(
+            cluster.as_ref(),
+            &self.locations(),
+            has_node,
+            observed,
+            Timestamp::now(),
+        );
         // First, so that a kubelet that sees a policy finds its password.
         self.write_credentials(node, plan.credentials).await?;
         for (volume, policy) in plan.policy_changes {
@@ -299,11 +305,7 @@ impl VolumeBackupController {
                 secret.key()
             ))
         })?;
-        Ok(Some(ClusterSettings {
-            settings,
-            master_key,
-            locations: self.locations(),
-        }))
+        Ok(Some(ClusterSettings { settings, master_key }))
     }
 
     /// Leaves out a malformed one. The node then reports that its restore has no credentials.

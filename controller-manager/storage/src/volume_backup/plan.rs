@@ -24,8 +24,6 @@ const MAX_RESTORES_PER_NODE: usize = 2000;
 pub(super) struct ClusterSettings {
     pub settings: Settings,
     pub master_key: String,
-    /// By the name of the BackupLocation.
-    pub locations: BTreeMap<String, Location>,
 }
 
 pub(super) struct Location {
@@ -116,16 +114,23 @@ fn share_evenly<T>(items: Vec<T>, limit: usize, namespace_of: impl Fn(&T) -> &st
     turns.into_iter().take(limit).map(|(_, item)| item).collect()
 }
 
-fn credentials(cluster: &ClusterSettings, own: &[RepositoryPath], restores: &[PendingRestore]) -> NodeCredentials {
+/// `None` if there is no password to hand out.
+fn credentials(
+    cluster: Option<&ClusterSettings>,
+    known_locations: &BTreeMap<String, Location>,
+    own: &[RepositoryPath],
+    restores: &[PendingRestore],
+) -> Option<NodeCredentials> {
     let entry = |repository: &RepositoryPath, key: &str| (repository.uid.clone(), repository.password(key));
-    let mut passwords = BTreeMap::from_iter(own.iter().map(|repository| entry(repository, &cluster.master_key)));
+    let own_entry = |repository: &RepositoryPath| cluster.map(|cluster| entry(repository, &cluster.master_key));
+    let mut passwords = BTreeMap::from_iter(own.iter().filter_map(own_entry));
     let mut locations = BTreeMap::<String, LocationCredentials>::new();
     for restore in restores {
         let Some(name) = &restore.location else {
-            passwords.extend([entry(&restore.repository, &cluster.master_key)]);
+            passwords.extend(own_entry(&restore.repository));
             continue;
         };
-        let Some(location) = cluster.locations.get(name) else {
+        let Some(location) = known_locations.get(name) else {
             continue;
         };
         let granted = locations.entry(name.clone()).or_insert_with(|| LocationCredentials {
@@ -136,18 +141,22 @@ fn credentials(cluster: &ClusterSettings, own: &[RepositoryPath], restores: &[Pe
             .passwords
             .extend([entry(&restore.repository, &location.master_key)]);
     }
-    NodeCredentials {
-        destination: cluster.settings.destination.clone(),
-        passwords,
-        upload_bytes_per_second: cluster.settings.upload_bytes_per_second,
-        locations,
+    if passwords.is_empty() && locations.is_empty() {
+        return None;
     }
+    Some(NodeCredentials {
+        destination: cluster.map(|cluster| cluster.settings.destination.clone()),
+        passwords,
+        upload_bytes_per_second: cluster.and_then(|cluster| cluster.settings.upload_bytes_per_second),
+        locations,
+    })
 }
 
 /// The volumes of a removed node keep their policies, so that their backups count as overdue. The host may still have
-/// a valid certificate, so it gets no credentials.
+/// a valid certificate, so it gets no credentials. `locations` are by the name of their BackupLocation.
 pub(super) fn plan(
     cluster: Option<&ClusterSettings>,
+    locations: &BTreeMap<String, Location>,
     has_node: bool,
     mut volumes: Vec<ObservedVolume>,
     now: Timestamp,
@@ -178,10 +187,7 @@ pub(super) fn plan(
     let repositories = share_evenly(repositories, MAX_PASSWORDS_PER_NODE, |it| it.namespace.as_str());
     let restores = Vec::from_iter(volumes.iter().filter_map(ObservedVolume::pending_restore));
     let restores = share_evenly(restores, MAX_RESTORES_PER_NODE, |it| it.namespace.as_str());
-    let needs_access = has_node && !(repositories.is_empty() && restores.is_empty());
-    let credentials = cluster
-        .filter(|_| needs_access)
-        .map(|cluster| credentials(cluster, &repositories, &restores));
+    let credentials = credentials(cluster, locations, &repositories, &restores).filter(|_| has_node);
     let has_completed_restore = |volume: &Arc<PersistentVolume>| {
         let annotations = volume.annotations();
         RestoreRequest::from_annotations(annotations).is_some() && RestoreRequest::pending(annotations).is_none()
@@ -210,14 +216,17 @@ mod tests {
                 time_zone: None,
             },
             master_key: "key".into(),
-            locations: BTreeMap::from(["old", "unused"].map(|name| {
-                let location = Location {
-                    destination: Destination::Directory(format!("/{name}")),
-                    master_key: name.into(),
-                };
-                (name.to_owned(), location)
-            })),
         }
+    }
+
+    fn locations() -> BTreeMap<String, Location> {
+        BTreeMap::from(["old", "unused"].map(|name| {
+            let location = Location {
+                destination: Destination::Directory(format!("/{name}")),
+                master_key: name.into(),
+            };
+            (name.to_owned(), location)
+        }))
     }
 
     /// Each argument is merged into a plain bound volume, its claim and its namespace.
@@ -269,7 +278,7 @@ mod tests {
             ("another claim of that name", plain(), successor, plain(), false),
         ] {
             let volumes = vec![observed(volume, claim, namespace)];
-            let plan = plan(Some(&cluster()), true, volumes, Timestamp::UNIX_EPOCH);
+            let plan = plan(Some(&cluster()), &locations(), true, volumes, Timestamp::UNIX_EPOCH);
             assert_eq!(plan.policy_changes.len(), usize::from(expected), "{case}");
             assert_eq!(password_uids(&plan), &["1"][..usize::from(expected)], "{case}");
         }
@@ -285,7 +294,7 @@ mod tests {
         };
         let changes = |cluster: Option<&ClusterSettings>, current: BackupPolicy| {
             let volume = observed(annotated(BackupPolicy::KEY, &current.to_text()), json!({}), json!({}));
-            let plan = plan(cluster, true, vec![volume], Timestamp::MAX);
+            let plan = plan(cluster, &locations(), true, vec![volume], Timestamp::MAX);
             assert_eq!(plan.credentials.is_some(), cluster.is_some());
             Vec::from_iter(plan.policy_changes.into_iter().map(|(_, policy)| policy))
         };
@@ -308,7 +317,13 @@ mod tests {
                 local_volumes::restore::RestoreStatus::KEY: status.to_string(),
             });
             let volume = observed(json!({"metadata": {"annotations": annotations}}), json!({}), json!({}));
-            let plan = plan(Some(&cluster()), true, vec![volume], Timestamp::UNIX_EPOCH);
+            let plan = plan(
+                Some(&cluster()),
+                &locations(),
+                true,
+                vec![volume],
+                Timestamp::UNIX_EPOCH,
+            );
             assert_eq!(password_uids(&plan), expected);
             assert_eq!(plan.completed_restores.len(), 2 - expected.len());
         }
@@ -325,7 +340,13 @@ mod tests {
             cron: cron.clone(),
             longest_gap: 3600,
         });
-        let plan = plan(Some(&cluster()), true, vec![volume], Timestamp::UNIX_EPOCH);
+        let plan = plan(
+            Some(&cluster()),
+            &locations(),
+            true,
+            vec![volume],
+            Timestamp::UNIX_EPOCH,
+        );
         let expected = BackupPolicy {
             interval_seconds: 3600,
             since: Timestamp::UNIX_EPOCH,
@@ -348,12 +369,39 @@ mod tests {
                 json!({}),
                 json!({}),
             );
-            let plan = plan(Some(&cluster()), true, vec![volume], Timestamp::UNIX_EPOCH);
+            let plan = plan(
+                Some(&cluster()),
+                &locations(),
+                true,
+                vec![volume],
+                Timestamp::UNIX_EPOCH,
+            );
             assert_eq!(password_uids(&plan), ["1"]);
             let credentials = plan.credentials.unwrap();
             assert_eq!(credentials.upload_bytes_per_second, Some(7));
             let granted = credentials.locations.into_values().map(|it| it.passwords["9"].clone());
             assert_eq!(Vec::from_iter(granted), expected);
+        }
+    }
+
+    #[test]
+    fn cluster_without_backups_of_its_own_restores_from_a_location() {
+        for (location, has_node, is_granted) in [
+            (Some("old"), true, true),
+            (Some("old"), false, false),
+            (None, true, false),
+        ] {
+            let request = RestoreRequest {
+                id: "a".into(),
+                repository: "prod/old/9".into(),
+                location: location.map(String::from),
+                ..RestoreRequest::default()
+            };
+            let volume = observed(annotated(RestoreRequest::KEY, &request.to_text()), json!({}), json!({}));
+            let plan = plan(None, &locations(), has_node, vec![volume], Timestamp::UNIX_EPOCH);
+            assert!(plan.policy_changes.is_empty() && password_uids(&plan).is_empty());
+            let granted = plan.credentials.map(|it| it.locations["old"].passwords.len());
+            assert_eq!(granted, is_granted.then_some(1), "{location:?} {has_node}");
         }
     }
 
@@ -368,7 +416,13 @@ mod tests {
     #[test]
     fn removed_node_gets_no_credentials() {
         let volume = observed(json!({}), json!({}), json!({}));
-        let plan = plan(Some(&cluster()), false, vec![volume], Timestamp::UNIX_EPOCH);
+        let plan = plan(
+            Some(&cluster()),
+            &locations(),
+            false,
+            vec![volume],
+            Timestamp::UNIX_EPOCH,
+        );
         assert!(plan.credentials.is_none());
         assert!(matches!(plan.policy_changes[..], [(_, Some(_))]));
     }

@@ -124,7 +124,7 @@ impl RepositoryAccess {
                 .locations
                 .remove(name)
                 .map(|it| (it.destination, it.passwords))?,
-            None => (credentials.destination, credentials.passwords),
+            None => (credentials.destination?, credentials.passwords),
         };
         Some(Self {
             destination,
@@ -181,5 +181,14 @@ mod tests {
             let found = access.map(|access| format!("{} {}", access.destination.base_url(), access.password));
             assert_eq!(found.as_deref(), expected, "{path} {location:?}");
         }
+    }
+
+    #[test]
+    fn location_needs_no_destination_of_the_cluster() {
+        let credentials = serde_json::json!({
+            "passwords": {},
+            "locations": {"old": {"destination": {"directory": "/old"}, "passwords": {"1": "c"}}}});
+        let credentials = serde_json::from_value(credentials).unwrap();
+        assert!(RepositoryAccess::find(credentials, &"shop/data/1".parse().unwrap(), Some("old")).is_some());
     }
 }
