@@ -69,30 +69,6 @@ fn shared_inode(mapping: &str) -> Option<u64> {
     fields.nth(2).filter(|_| is_shared)?.parse().ok()
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ProcessStatus {
-    pub pid: i32,
-    pub parent: i32,
-    pub session: i32,
-    /// In clock ticks since the boot.
-    pub started: u64,
-}
-
-impl ProcessStatus {
-    pub(crate) fn read(pid: i32) -> Option<Self> {
-        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        // The command's name can contain anything.
-        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_ascii_whitespace().collect();
-        Some(Self {
-            pid,
-            parent: fields.get(1)?.parse().ok()?,
-            session: fields.get(3)?.parse().ok()?,
-            started: fields.get(19)?.parse().ok()?,
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::MetadataExt as _;
@@ -114,12 +90,5 @@ mod tests {
     fn only_shared_mappings_are_listed() {
         assert_eq!(shared_inode("7f00-7f10 rw-s 00000000 fe:00 42   /data/a b"), Some(42));
         assert_eq!(shared_inode("7f00-7f10 rw-p 00000000 fe:00 42   /data/a"), None);
-    }
-
-    #[test]
-    fn status_has_the_parent_and_the_session() {
-        let status = ProcessStatus::read(std::process::id().cast_signed()).unwrap();
-        assert_eq!(status.parent, nix::unistd::getppid().as_raw());
-        assert_eq!(status.session, nix::unistd::getsid(None).unwrap().as_raw());
     }
 }

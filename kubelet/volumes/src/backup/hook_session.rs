@@ -1,114 +1,118 @@
 //! Ends the processes of a hook that has timed out. The runtime would kill only the first.
 //!
-//! The runtime starts each command in a new session, but does not say which. It is the oldest one that has appeared in
-//! the container since, apart from those that the container's own processes have started.
+//! The runtime starts each command in a new session, but does not say which. A script therefore gets a random mark, and
+//! its session is that of the shell with this very script. Without such a shell, nothing is killed.
 
-use std::collections::HashSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{Signal, kill, killpg};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getsid};
 
-use crate::processes::{self, ProcessStatus};
+use crate::processes;
+
+const SHELLS: [&str; 4] = ["ash", "bash", "dash", "sh"];
 
 pub(super) struct HookSession {
     /// The container's.
     cgroup: PathBuf,
-    earlier: HashSet<i32>,
+    /// The end of the shell's `/proc/PID/cmdline`.
+    arguments: String,
 }
 
 impl HookSession {
-    /// Called just before the hook starts. Blocks.
-    pub(super) fn expect(cgroup: PathBuf) -> Self {
-        let mut session = Self {
+    /// Adds the mark to `command`. `None` if that is not a shell with a script.
+    pub(super) fn mark(cgroup: PathBuf, command: &mut [String]) -> Option<Self> {
+        let [shell, option, script] = command else { return None };
+        let name = Path::new(shell.as_str()).file_name()?.to_str()?;
+        if !SHELLS.contains(&name) || option.as_str() != "-c" {
+            return None;
+        }
+        // `exit` returns the status of the last command, and keeps the shell from replacing itself with that command.
+        *script = format!("{script}\nexit # {:016x}", rand::random::<u64>());
+        Some(Self {
             cgroup,
-            earlier: HashSet::new(),
-        };
-        session.earlier = session.processes().iter().map(|process| process.session).collect();
-        session
+            arguments: format!("\0-c\0{script}\0"),
+        })
     }
 
-    fn processes(&self) -> Vec<ProcessStatus> {
-        let pids = processes::in_cgroup(&self.cgroup);
-        pids.into_iter().filter_map(ProcessStatus::read).collect()
+    /// A subshell has the same arguments, but leads no session.
+    fn is_leader(&self, pid: Pid) -> bool {
+        let has_script = |found: Vec<u8>| found.ends_with(self.arguments.as_bytes());
+        getsid(Some(pid)) == Ok(pid) && std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(has_script)
     }
 
-    /// Blocks.
+    /// Spares a daemon that the hook has started, which has its own session. Blocks.
     pub(super) fn kill(&self) {
-        let processes = self.processes();
-        let Some(session) = find_session(&self.earlier, &processes) else {
+        let pids = Vec::from_iter(processes::in_cgroup(&self.cgroup).into_iter().map(Pid::from_raw));
+        let Some(leader) = pids.iter().copied().find(|pid| self.is_leader(*pid)) else {
             return;
         };
         // These fail only for processes that have ended. The first also reaches those that were just forked.
-        let _ = killpg(Pid::from_raw(session), Signal::SIGKILL);
-        for process in processes.iter().filter(|process| process.session == session) {
-            let _ = kill(Pid::from_raw(process.pid), Signal::SIGKILL);
+        let _ = killpg(leader, Signal::SIGKILL);
+        for pid in pids.into_iter().filter(|pid| getsid(Some(*pid)) == Ok(leader)) {
+            let _ = kill(pid, Signal::SIGKILL);
         }
     }
-}
-
-fn find_session(earlier: &HashSet<i32>, processes: &[ProcessStatus]) -> Option<i32> {
-    let pids: HashSet<i32> = processes.iter().map(|process| process.pid).collect();
-    let leaders = processes.iter().filter(|process| process.pid == process.session);
-    let started_inside = leaders.filter(|leader| pids.contains(&leader.parent));
-    let excluded: HashSet<i32> = started_inside
-        .map(|leader| leader.session)
-        .chain(earlier.iter().copied())
-        .collect();
-    // 0 and 1 have special meanings for killpg.
-    let candidates = processes
-        .iter()
-        .filter(|process| process.session > 1 && !excluded.contains(&process.session));
-    candidates
-        .min_by_key(|process| process.started)
-        .map(|process| process.session)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{self, Read as _};
+    use std::process::{Child, Command, Stdio};
+
     use super::*;
 
     #[test]
-    fn hook_is_the_oldest_new_session_that_the_container_did_not_start() {
-        let process = |pid, parent, session, started| ProcessStatus {
-            pid,
-            parent,
-            session,
-            started,
-        };
-        let application = process(10, 5, 10, 0);
-        let worker = process(11, 10, 11, 1);
-        let hook = process(20, 5, 20, 2);
-        let background = process(21, 10, 20, 3);
-        let probe = process(30, 5, 30, 4);
-        for (processes, expected) in [
-            (vec![application, worker, probe, hook, background], Some(20)),
-            (vec![application, worker, probe, background], Some(20)),
-            (vec![application, worker], None),
+    fn only_a_shell_script_is_marked() {
+        for (words, expected) in [
+            (["/bin/sh", "-c", "sync"], true),
+            (["bash", "-c", "sync"], true),
+            (["psql", "-c", "CHECKPOINT"], false),
+            (["sh", "-e", "/hook.sh"], false),
         ] {
-            assert_eq!(find_session(&HashSet::from([10]), &processes), expected);
+            let mut command = words.map(String::from);
+            assert_eq!(HookSession::mark(PathBuf::new(), &mut command).is_some(), expected);
+            assert_eq!(command != words, expected);
         }
     }
 
     #[test]
-    fn whole_pipeline_is_killed() -> std::io::Result<()> {
-        use std::io::Read as _;
-        use std::process::{Command, Stdio};
+    fn marked_script_keeps_its_exit_code() -> io::Result<()> {
+        let mut command = ["sh", "-c", "(exit 3) # comment"].map(String::from);
+        HookSession::mark(PathBuf::new(), &mut command).unwrap();
+        assert_eq!(Command::new("sh").args(&command[1..]).status()?.code(), Some(3));
+        Ok(())
+    }
 
+    #[test]
+    fn whole_pipeline_is_killed_but_no_other_session() -> io::Result<()> {
+        let start = |command: &[String]| -> io::Result<Child> {
+            let mut setsid = Command::new("setsid");
+            let mut child = setsid
+                .args(command)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()?;
+            child.stdout.as_mut().unwrap().read_exact(&mut [0])?;
+            Ok(child)
+        };
         let cgroup = tempfile::tempdir()?;
-        let session = HookSession::expect(cgroup.path().to_owned());
-        let mut command = Command::new("setsid");
-        command
-            .args(["sh", "-c", "(echo; exec sleep 777) | cat"])
-            .stdout(Stdio::piped());
-        let mut hook = command.spawn()?;
-        let mut output = hook.stdout.take().unwrap();
-        output.read_exact(&mut [0])?;
-        std::fs::write(cgroup.path().join("cgroup.procs"), hook.id().to_string())?;
+        // It ends when its input is closed.
+        let mut command = ["sh", "-c", "(echo; exec cat) | cat"].map(String::from);
+        let mut other = start(&command)?;
+        let session = HookSession::mark(cgroup.path().to_owned(), &mut command).unwrap();
+        let mut hook = start(&command)?;
+        let _input = hook.stdin.take();
+        std::fs::write(
+            cgroup.path().join("cgroup.procs"),
+            format!("{}\n{}", other.id(), hook.id()),
+        )?;
         session.kill();
         assert!(!hook.wait()?.success());
         // The pipe ends only when `cat` does.
-        assert_eq!(output.read(&mut [0])?, 0);
+        assert_eq!(hook.stdout.take().unwrap().read(&mut [0])?, 0);
+        session.kill();
+        assert!(other.wait()?.success());
         Ok(())
     }
 }

@@ -29,7 +29,7 @@ const ON_ERROR_ANNOTATION: &str = "backup.keelson.dev/on-error";
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(2);
 /// A hook holds one of the node's slots.
 const MAX_TIMEOUT: Duration = Duration::from_mins(30);
-/// The runtime's timeout is this much longer, so that the kubelet still finds the hook's first process.
+/// The runtime's timeout for a script is this much longer, so that the kubelet still finds its shell.
 const KILL_TIME: Duration = Duration::from_secs(10);
 const MAX_TIMEOUT_BYTES: usize = 32;
 const MAX_COMMAND_BYTES: usize = 16 << 10;
@@ -171,7 +171,7 @@ async fn run_in_pod(
     may_freeze: bool,
 ) -> anyhow::Result<()> {
     let volumes = &context.volumes;
-    let Some(command) = command(pod.annotations(), phase)? else {
+    let Some(mut command) = command(pod.annotations(), phase)? else {
         return Ok(());
     };
     ensure!(
@@ -195,8 +195,13 @@ async fn run_in_pod(
     let Some(container) = running else { return Ok(()) };
     let cgroups = context.copier.cgroups();
     let cgroup = cgroups.directory("pids", &cgroups.container_path(&cgroups.pod_path(pod), &container.id));
-    let session = on_own_thread(move || cgroup.map(HookSession::expect)).await?;
-    let mut exec = std::pin::pin!(volumes.runtime.exec(&container.id, &command, timeout + KILL_TIME));
+    let session = cgroup.and_then(|cgroup| HookSession::mark(cgroup, &mut command));
+    let limit = if session.is_some() {
+        timeout + KILL_TIME
+    } else {
+        timeout
+    };
+    let mut exec = std::pin::pin!(volumes.runtime.exec(&container.id, &command, limit));
     let finished = tokio::time::timeout(timeout, &mut exec).await;
     let Ok(result) = finished else {
         if let Some(session) = session {
