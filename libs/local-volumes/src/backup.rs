@@ -45,6 +45,9 @@ pub struct BackupStatus {
     /// Why the last attempt failed, with the remedy.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "crate::serialize_error")]
     pub error: Option<String>,
+    /// `error` is that of a pod's hook, so the pod has it as an event.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_hook_error: bool,
     /// Set while a backup runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,

@@ -181,6 +181,13 @@ fn result(claim: &ObjectKey, report: &BackupStatus, backup: Option<&StoredBackup
                 "{claim} has no data on its node: no pod has used it yet, or it is lost; see `keelson volume list`"
             ),
         ),
+        None if report.is_hook_error => State::Failed(
+            NODE_ERROR,
+            format!(
+                "the backup failed in a hook of a pod; see `kubectl get events -n {} --field-selector reason=FailedBackupHook`",
+                claim.namespace
+            ),
+        ),
         None => State::Failed(
             NODE_ERROR,
             "the backup failed; a cluster administrator can see the cause with `keelson volume list`".into(),
@@ -242,6 +249,19 @@ mod tests {
             assert!(!format!("{:?}", plan.state).contains("secret"));
             let backup = plan.status.backup.map(|it| (it.repository, it.capacity_bytes));
             assert_eq!(backup, (reason == "Succeeded").then(|| ("shop/data/1".into(), 2048)));
+        }
+    }
+
+    #[test]
+    fn failure_of_a_hook_points_to_its_event() {
+        for (is_hook_error, expected) in [(true, "FailedBackupHook"), (false, "administrator")] {
+            let report = BackupStatus {
+                error: Some("secret".into()),
+                is_hook_error,
+                ..BackupStatus::default()
+            };
+            let text = format!("{:?}", result(&ObjectKey::new("shop", "data"), &report, None));
+            assert!(text.contains(expected) && !text.contains("secret"), "{text}");
         }
     }
 

@@ -41,6 +41,22 @@ pub(super) enum Phase {
     After,
 }
 
+/// A failure that a pod has as an event.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct HookError(String);
+
+impl HookError {
+    /// Records the event.
+    pub(super) fn report(context: &BackupContext, pod: &Pod, message: &str) -> Self {
+        context
+            .volumes
+            .cluster
+            .event(pod, EventKind::Warning, "FailedBackupHook", message);
+        Self(format!("pod {}: {message}", pod.key()))
+    }
+}
+
 impl Phase {
     fn annotation(self) -> &'static str {
         match self {
@@ -135,8 +151,7 @@ pub(super) async fn run(
     pods: &[Arc<Pod>],
     phase: Phase,
     may_freeze: bool,
-) -> anyhow::Result<()> {
-    let volumes = &context.volumes;
+) -> Result<(), HookError> {
     let run_and_report = |pod: &Arc<Pod>| {
         let pod = pod.clone();
         async move {
@@ -148,16 +163,8 @@ pub(super) async fn run(
                 _ => run_in_pod(context, &pod, phase, settings.timeout, may_freeze).await,
             };
             let outcome = outcome.with_context(|| format!("the command in the annotation {}", phase.annotation()));
-            if let Err(error) = &outcome {
-                let message = format!("{error:#}");
-                volumes
-                    .cluster
-                    .event(&pod, EventKind::Warning, "FailedBackupHook", &message);
-            }
-            if settings.ignores_failure {
-                return Ok(());
-            }
-            outcome.with_context(|| format!("pod {}", pod.key()))
+            let outcome = outcome.map_err(|error| HookError::report(context, &pod, &format!("{error:#}")));
+            if settings.ignores_failure { Ok(()) } else { outcome }
         }
     };
     join_all(pods.iter().map(run_and_report)).await.into_iter().collect()

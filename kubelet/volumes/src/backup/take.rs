@@ -20,7 +20,7 @@ use volume_backup::{
 };
 
 use super::fingerprint::{self, Fingerprint};
-use super::hooks::{self, Phase};
+use super::hooks::{self, HookError, Phase};
 use super::task::Job;
 use super::thaw::{FreezeWatch, MAX_FREEZE};
 use super::{BackupContext, RepositoryAccess, confine, schedule};
@@ -46,7 +46,7 @@ pub(super) struct BackupOutcome {
     pub backup: CompletedBackup,
     pub fingerprint: Option<Fingerprint>,
     /// The backup is good, but the application may still be waiting for its `after` hook.
-    pub hook_error: Option<anyhow::Error>,
+    pub hook_error: Option<HookError>,
 }
 
 /// One volume's part in the backup of a group.
@@ -124,13 +124,14 @@ pub(super) async fn take(members: Vec<GroupMember>, bandwidth_divisor: u64) {
                 member.finish(last_good.map(|backup| BackupOutcome {
                     backup: CompletedBackup { time, ..backup },
                     fingerprint,
-                    hook_error: hook_error.clone().map(anyhow::Error::msg),
+                    hook_error: hook_error.clone(),
                 }));
             }
         }
         Err(error) => {
             for ReadyMember { member, .. } in ready {
-                member.finish(Err(anyhow!("{error:#}")));
+                let of_hook = error.downcast_ref::<HookError>().cloned();
+                member.finish(Err(of_hook.map_or_else(|| anyhow!("{error:#}"), anyhow::Error::from)));
             }
         }
     }
@@ -139,7 +140,7 @@ pub(super) async fn take(members: Vec<GroupMember>, bandwidth_divisor: u64) {
 async fn upload_all(
     ready: Vec<ReadyMember>,
     copies: Vec<io::Result<Option<FinishedCopy>>>,
-    hook_error: Option<String>,
+    hook_error: Option<HookError>,
     bandwidth_divisor: u64,
 ) {
     let size = copies.iter().flatten().flatten().count();
@@ -165,7 +166,7 @@ async fn upload_in_turn(
     ready: ReadyMember,
     copy: io::Result<Option<FinishedCopy>>,
     settings: UploadSettings,
-    hook_error: Option<String>,
+    hook_error: Option<HookError>,
     turn: Arc<Semaphore>,
 ) {
     let ReadyMember {
@@ -185,7 +186,7 @@ async fn upload_in_turn(
     let uploaded: anyhow::Result<CompletedBackup> = uploaded.await;
     member.finish(uploaded.map(|backup| BackupOutcome {
         fingerprint: fingerprint.filter(|_| !backup.is_inconsistent),
-        hook_error: hook_error.map(anyhow::Error::msg),
+        hook_error,
         backup,
     }));
 }
@@ -226,7 +227,7 @@ fn open_repository(job: &Job, request: &BackupRequest) -> anyhow::Result<Restic>
 async fn copy_between_hooks(
     context: &BackupContext,
     ready: &mut [ReadyMember],
-) -> anyhow::Result<(GroupData, Option<String>)> {
+) -> anyhow::Result<(GroupData, Option<HookError>)> {
     let claims = Vec::from_iter(ready.iter().map(|ready| ready.member.request.claim.clone()));
     let namespace = claims.first().and_then(|claim| claim.namespace.clone());
     let jobs = Vec::from_iter(ready.iter().map(|ready| ready.member.job.clone()));
@@ -263,17 +264,20 @@ async fn copy_between_hooks(
     let may_freeze = jobs.iter().all(|job| job.volume.is_device);
     let copied = match hooks::run(context, &pods, Phase::Before, may_freeze).await {
         Ok(()) => copy_if_changed(context, ready, claims).await,
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     };
     // Also after a failure, because the first hook may have locked a database.
     let resumed = hooks::run(context, &pods, Phase::After, may_freeze).await;
     on_own_thread(move || markers.iter().try_for_each(std::fs::remove_file)).await??;
     let has_thawed = on_own_thread(move || watches.iter().any(FreezeWatch::has_thawed)).await?;
-    let freeze_error = has_thawed.then(|| {
-        anyhow!("the node's file system stayed frozen after a backup hook, so the kubelet thawed it; remove fsfreeze from the hook")
-    });
-    let hook_error = freeze_error.or(resumed.err());
-    Ok((copied?, hook_error.map(|error| format!("{error:#}"))))
+    let mut hook_error = resumed.err();
+    if has_thawed {
+        let message = "the node's file system stayed frozen after a backup hook, so the kubelet thawed it; remove fsfreeze from the hook";
+        for pod in &pods {
+            hook_error = Some(HookError::report(context, pod, message));
+        }
+    }
+    Ok((copied?, hook_error))
 }
 
 async fn copy_if_changed(
@@ -344,7 +348,7 @@ pub(super) async fn finish_hooks(job: &Job, claim: &ObjectReference) -> anyhow::
     let pods = job.context.copier.writers_of(std::slice::from_ref(claim));
     let outcome = hooks::run(&job.context, &pods, Phase::After, job.volume.is_device).await;
     on_own_thread(move || std::fs::remove_file(marker)).await??;
-    outcome
+    Ok(outcome?)
 }
 
 /// restic counts in KiB, and takes 0 for no limit.

@@ -23,6 +23,7 @@ use volume_backup::{RepositoryPath, Restic, ResticError};
 
 use super::fingerprint::Fingerprint;
 use super::group::{self, Invitation};
+use super::hooks::HookError;
 use super::take::{self, BackupRequest};
 use super::work_files::WorkFiles;
 use super::{BackupContext, RepositoryAccess, restore, schedule};
@@ -164,7 +165,7 @@ impl BackupTask {
             } else if let Some(policy) = BackupPolicy::from_annotations(volume.annotations()) {
                 self.back_up_if_due(volume, &policy).await;
             } else if self.next_report <= Instant::now() {
-                self.backup_status.error = None;
+                self.set_backup_error(None);
                 self.backup_status.has_no_data = !self.has_data().await;
             }
             if self.next_report <= Instant::now() {
@@ -232,7 +233,7 @@ impl BackupTask {
         self.backup_status.has_no_data = !self.has_data().await;
         if self.backup_status.has_no_data {
             self.context.waiting.decline(&self.key.name);
-            self.backup_status.error = None;
+            self.set_backup_error(None);
             self.backup_status.request = request_id;
             self.next_backup_attempt = Instant::now() + REPORT_INTERVAL;
             return self.report().await;
@@ -286,7 +287,7 @@ impl BackupTask {
                 self.fingerprint = outcome.fingerprint;
                 self.backup_failures = 0;
                 self.locked_since = None;
-                outcome.hook_error
+                outcome.hook_error.map(anyhow::Error::from)
             }
             Err(error) => {
                 let is_locked = matches!(error.downcast_ref(), Some(ResticError::Locked(_)));
@@ -304,10 +305,15 @@ impl BackupTask {
                 Some(error)
             }
         };
+        self.set_backup_error(error.as_ref());
+    }
+
+    fn set_backup_error(&mut self, error: Option<&anyhow::Error>) {
         let message = error.map(|error| format!("{error:#}"));
         if let Some(error) = message.as_ref().filter(|_| message != self.backup_status.error) {
-            tracing::warn!(error, volume, "a volume backup failed");
+            tracing::warn!(error, volume = &*self.key.name, "a volume backup failed");
         }
+        self.backup_status.is_hook_error = error.is_some_and(|error| error.is::<HookError>());
         self.backup_status.error = message;
     }
 
