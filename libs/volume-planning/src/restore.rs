@@ -100,6 +100,16 @@ pub fn directory_on<'a>(node: &'a Node, class: Option<&'a StorageClass>) -> Resu
     local_volumes::volumes_directory(of_class.map(String::as_str), of_node, name).map_err(anyhow::Error::msg)
 }
 
+/// A kubelet of release 0.3.0 would look for the backup in the cluster's own location for ever, while the pods wait.
+pub fn check_location(node: &Node, backup: &StoredBackup) -> Result<()> {
+    ensure!(
+        backup.location_name.is_none() || local_volumes::set_aside::is_supported(node.annotations()),
+        "the kubelet of {} cannot read a BackupLocation; upgrade it",
+        node.name()
+    );
+    Ok(())
+}
+
 pub fn has_no_data(volume: &PersistentVolume) -> bool {
     BackupStatus::from_annotations(volume.annotations()).is_some_and(|status| status.has_no_data)
 }

@@ -7,7 +7,7 @@ use api::storage::v1::StorageClass;
 use keelson_api::volume_backup::StoredBackup;
 use local_volumes::restore::{ExistingData, RestoreRequest};
 use predicates::volume::requested_bytes;
-use volume_planning::restore::{RESTORED_VOLUME_PREFIX, directory_on, quantity};
+use volume_planning::restore::{RESTORED_VOLUME_PREFIX, check_location, directory_on, quantity};
 
 use super::copy::volume_mode;
 use super::local_provisioner::{TRACKS_CREATION_ANNOTATION, named_volume};
@@ -41,6 +41,7 @@ pub(super) fn volume(
         ));
     }
     directory_on(node, Some(class)).map_err(|error| error.to_string())?;
+    check_location(node, backup).map_err(|error| error.to_string())?;
     Ok(volume)
 }
 
@@ -97,7 +98,7 @@ mod tests {
             let claim = PersistentVolumeClaim::from_value(claim).unwrap();
             assert_eq!((backup_name(&claim), DataSource::of(&claim)), (Some("a"), None));
             let node = json!({
-                "metadata": {"name": "n", "annotations": {feature: "true", local_volumes::VOLUMES_DIRECTORY: "/v"}},
+                "metadata": {"name": "n", "annotations": {feature: local_volumes::set_aside::SUPPORTED, local_volumes::VOLUMES_DIRECTORY: "/v"}},
                 "status": {"conditions": [{"type": "Ready", "status": "True"}]},
             });
             let found = match volume(

@@ -14,7 +14,8 @@ use sha2::{Digest as _, Sha256};
 use volume_backup::RepositoryPath;
 use volume_planning::placement::{Placement, Preferences};
 use volume_planning::restore::{
-    RESTORED_VOLUME_PREFIX, TERMINATION_TIME, check_class, check_fits, check_replaceable, directory_on, existing_data,
+    RESTORED_VOLUME_PREFIX, TERMINATION_TIME, check_class, check_fits, check_location, check_replaceable, directory_on,
+    existing_data,
 };
 
 use super::{ObservedRestore, VolumeRestore, objects};
@@ -195,6 +196,7 @@ impl ObservedRestore<'_> {
         }
         let mut request = match source {
             Source::Backup(backup) => {
+                check_location(&node, backup)?;
                 RestoreRequest::new(self.manifest_id(overwrite, &backup.id), backup, existing_data)
             }
             Source::SetAside(listed) => {
@@ -248,6 +250,7 @@ impl ObservedRestore<'_> {
         let node_name = &self.node_for_new_claim(backup, &repository, class)?;
         let node = (self.node)(node_name).with_context(|| format!("the node {node_name} does not exist"))?;
         directory_on(&node, Some(class))?;
+        check_location(&node, backup)?;
         let mut request = RestoreRequest::new(request_id(self.object), backup, ExistingData::Unexpected);
         request.is_held = self.object.spec.group.is_some();
         let volume_name = self.new_volume_name();

@@ -72,6 +72,7 @@ impl Model {
         let classes = [StorageClass::from_value(class).unwrap()];
         let named_backup = match self.object.spec.source.volume_backup_name.as_deref() {
             Some("own") => Ok(backup()),
+            Some("imported") => Ok(merged(backup(), &json!({"locationName": "production"}))),
             Some("deleted") => Ok(merged(
                 backup(),
                 &json!({"repository": "shop/gone/9", "nodeName": "n2"}),
@@ -349,6 +350,18 @@ fn older_kubelet_replaces_data_only_with_the_permission_to_delete() {
         let on_node = json!({"metadata": {"labels": {local_volumes::NODE_LABEL: node}}});
         let mut model = Model::new(&json!({"overwrite": {"notAfter": SOON, field: true}}), &on_node);
         assert_eq!(model.settle().reason(), expected, "{node} {field}");
+    }
+}
+
+#[test]
+fn older_kubelet_gets_no_backup_of_another_location() {
+    for (node, expected) in [("n1", "Downloading"), ("old", "Refused")] {
+        for claim in ["data", "new"] {
+            let source = json!({"volumeBackupName": "imported"});
+            let spec = json!({"claimName": claim, "nodeName": node, "source": source});
+            let mut model = Model::new(&merged(in_place(), &spec), &json!({}));
+            assert_eq!(model.settle().reason(), expected, "{node} {claim}");
+        }
     }
 }
 
