@@ -1,10 +1,13 @@
 //! The backups of a namespace as its VolumeBackups describe them, for a user who cannot read the repositories.
 
 use anyhow::Result;
+use keelson_api::backup_location::BackupLocationSpec;
 use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec};
 use keelson_host::backups::claims::ClaimName;
 use keelson_host::backups::repositories::Repositories;
 use keelson_host::cluster::api::{ApiClient, status_code};
+use keelson_host::cluster::volume_backups;
+use keelson_host::system::block_on;
 use volume_backup::RepositoryPath;
 
 #[derive(Clone, Debug)]
@@ -23,12 +26,18 @@ impl ListedBackup {
     }
 }
 
-/// `None` for a user who is not an administrator.
+/// `None` for a user who is not an administrator, and in a cluster that only reads the backups of others.
 pub(super) fn repositories(api: &ApiClient) -> Result<Option<Repositories>> {
     match Repositories::of_cluster(api) {
         Err(error) if status_code(&error) == Some(403) => Ok(None),
+        Err(_) if block_on(has_only_locations(api))?? => Ok(None),
         repositories => repositories.map(Some),
     }
+}
+
+async fn has_only_locations(api: &ApiClient) -> Result<bool> {
+    let has_own = volume_backups::read_optional(api).await?.is_some();
+    Ok(!has_own && !api.list_custom::<BackupLocationSpec>("").await?.is_empty())
 }
 
 /// Oldest first.

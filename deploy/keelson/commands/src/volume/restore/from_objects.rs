@@ -52,7 +52,9 @@ pub(super) fn run(api: &ApiClient, arguments: &RestoreArguments, claims: &[Claim
 }
 
 async fn plan(api: &ApiClient, arguments: &RestoreArguments, claims: &[ClaimName]) -> Result<Vec<Restore>> {
-    let first = claims.first().context("--lost needs a cluster administrator")?;
+    let first = claims
+        .first()
+        .context("--lost needs a cluster administrator, and backup.volumes")?;
     let listed = objects::list(api, &first.namespace).await?;
     let mut sources = Vec::new();
     for claim in claims {
