@@ -29,7 +29,7 @@ const ON_ERROR_ANNOTATION: &str = "backup.keelson.dev/on-error";
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(2);
 /// A hook holds one of the node's slots.
 const MAX_TIMEOUT: Duration = Duration::from_mins(30);
-/// The runtime's timeout is this much longer, so that the kubelet still finds the hook's first process.
+/// The runtime's timeout for a script is this much longer, so that the kubelet still finds its shell.
 const KILL_TIME: Duration = Duration::from_secs(10);
 const MAX_TIMEOUT_BYTES: usize = 32;
 const MAX_COMMAND_BYTES: usize = 16 << 10;
@@ -39,6 +39,22 @@ const MAX_OUTPUT_CHARS: usize = 200;
 pub(super) enum Phase {
     Before,
     After,
+}
+
+/// A failure that a pod has as an event.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct HookError(String);
+
+impl HookError {
+    /// Records the event.
+    pub(super) fn report(context: &BackupContext, pod: &Pod, message: &str) -> Self {
+        context
+            .volumes
+            .cluster
+            .event(pod, EventKind::Warning, "FailedBackupHook", message);
+        Self(format!("pod {}: {message}", pod.key()))
+    }
 }
 
 impl Phase {
@@ -135,8 +151,7 @@ pub(super) async fn run(
     pods: &[Arc<Pod>],
     phase: Phase,
     may_freeze: bool,
-) -> anyhow::Result<()> {
-    let volumes = &context.volumes;
+) -> Result<(), HookError> {
     let run_and_report = |pod: &Arc<Pod>| {
         let pod = pod.clone();
         async move {
@@ -148,16 +163,8 @@ pub(super) async fn run(
                 _ => run_in_pod(context, &pod, phase, settings.timeout, may_freeze).await,
             };
             let outcome = outcome.with_context(|| format!("the command in the annotation {}", phase.annotation()));
-            if let Err(error) = &outcome {
-                let message = format!("{error:#}");
-                volumes
-                    .cluster
-                    .event(&pod, EventKind::Warning, "FailedBackupHook", &message);
-            }
-            if settings.ignores_failure {
-                return Ok(());
-            }
-            outcome.with_context(|| format!("pod {}", pod.key()))
+            let outcome = outcome.map_err(|error| HookError::report(context, &pod, &format!("{error:#}")));
+            if settings.ignores_failure { Ok(()) } else { outcome }
         }
     };
     join_all(pods.iter().map(run_and_report)).await.into_iter().collect()
@@ -171,7 +178,7 @@ async fn run_in_pod(
     may_freeze: bool,
 ) -> anyhow::Result<()> {
     let volumes = &context.volumes;
-    let Some(command) = command(pod.annotations(), phase)? else {
+    let Some(mut command) = command(pod.annotations(), phase)? else {
         return Ok(());
     };
     ensure!(
@@ -195,8 +202,13 @@ async fn run_in_pod(
     let Some(container) = running else { return Ok(()) };
     let cgroups = context.copier.cgroups();
     let cgroup = cgroups.directory("pids", &cgroups.container_path(&cgroups.pod_path(pod), &container.id));
-    let session = on_own_thread(move || cgroup.map(HookSession::expect)).await?;
-    let mut exec = std::pin::pin!(volumes.runtime.exec(&container.id, &command, timeout + KILL_TIME));
+    let session = cgroup.and_then(|cgroup| HookSession::mark(cgroup, &mut command));
+    let limit = if session.is_some() {
+        timeout + KILL_TIME
+    } else {
+        timeout
+    };
+    let mut exec = std::pin::pin!(volumes.runtime.exec(&container.id, &command, limit));
     let finished = tokio::time::timeout(timeout, &mut exec).await;
     let Ok(result) = finished else {
         if let Some(session) = session {
