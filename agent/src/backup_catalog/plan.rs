@@ -107,8 +107,11 @@ fn entry_of<'a>(object: &VolumeBackup, view: &'a View) -> Option<(&'a Key, &'a E
     if let Some(backup) = &object.status.backup {
         return view.entries.get_key_value(&key_of(backup));
     }
-    let id = object.spec.existing_id.as_deref()?;
-    let mut entries = view.entries.iter();
+    let existing_id = object.spec.existing_id.as_deref();
+    let id = existing_id.or(object.status.missing_id.as_deref())?;
+    // A user's object has no condition `Imported`, so the namespace would own the backup also after the import.
+    let entries = view.entries.iter();
+    let mut entries = entries.filter(|(_, entry)| existing_id.is_some() || entry.import.is_none());
     entries.find(|(_, entry)| entry.backup.id.starts_with(id) && entry.repository.claim == object.spec.claim_name)
 }
 
@@ -119,6 +122,8 @@ fn name(entry: &Entry) -> String {
 }
 
 /// A user's object stays, so that GitOps does not take the backup again. A finalizer must not preserve the access.
+///
+/// The ID stays too, because a repository that was moved aside looks like one that was deleted.
 fn remove(object: &VolumeBackup) -> Option<Change<'_>> {
     if object.spec.existing_id.is_some() && object.metadata.deletion_timestamp.is_none() {
         return Some(Change::Delete(object));
@@ -126,6 +131,7 @@ fn remove(object: &VolumeBackup) -> Option<Change<'_>> {
     let mut status = object.status.clone();
     let backup = status.backup.take()?;
     status.summary.message = format!("backup {:.8} has expired, or is no longer available", backup.id);
+    status.missing_id = Some(backup.id);
     keep::remove_condition(&mut status.summary.conditions);
     Some(Change::Update(object, Box::new(status)))
 }
@@ -137,10 +143,12 @@ fn status(object: &VolumeBackup, entry: &Entry, marks: Option<&BTreeSet<Mark>>, 
     if let Some(marks) = marks.filter(|_| object.status.backup.is_some()) {
         keep::set_condition(&mut summary.conditions, object, entry, marks, now);
     }
+    if status.missing_id.take().is_some() {
+        summary.message = format!("backup {:.8} is available again", entry.backup.id);
+    }
     if object.spec.existing_id.is_none() {
-        if let Some(backup) = &mut status.backup {
-            backup.location_name.clone_from(&entry.backup.location_name);
-        }
+        let backup = status.backup.get_or_insert_with(|| entry.backup.clone());
+        backup.location_name.clone_from(&entry.backup.location_name);
         return status;
     }
     let time = entry.backup.time;
@@ -266,6 +274,31 @@ pub(super) mod tests {
         ] {
             assert_eq!(describe(&objects, view), expected);
         }
+    }
+
+    #[test]
+    fn users_object_gets_its_backup_back_unless_that_is_imported() {
+        let own = entry(DATA, 1);
+        let mut users = recorded("users", &own, false);
+        let Some(Change::Update(_, expired)) = remove(&users) else {
+            panic!("the object must stay");
+        };
+        users.status = *expired;
+        let ours = recorded("ours", &own, true);
+        let imported = Entry {
+            import: Some("import".into()),
+            ..own.clone()
+        };
+        for (objects, entries, expected) in [
+            (vec![&users], vec![], ""),
+            (vec![&users], vec![own.clone()], "update users"),
+            (vec![&ours, &users], vec![own.clone()], "update users, delete ours"),
+            (vec![&users], vec![imported], "create data-19700101-000001"),
+        ] {
+            assert_eq!(describe(&objects, &view(&entries)), expected);
+        }
+        let returned = status(&users, &own, None, Timestamp::UNIX_EPOCH);
+        assert_eq!((returned.backup, returned.missing_id), (Some(own.backup), None));
     }
 
     #[test]

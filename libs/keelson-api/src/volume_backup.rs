@@ -108,6 +108,9 @@ pub struct VolumeBackupStatus {
     /// The backup that was taken.
     #[serde(skip_serializing_if = "is_default")]
     pub backup: Option<StoredBackup>,
+    /// The ID of that backup while the backup location does not have it. If it returns, so does `backup`.
+    #[serde(rename = "missingID", skip_serializing_if = "is_default")]
+    pub missing_id: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

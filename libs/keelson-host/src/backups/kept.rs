@@ -8,10 +8,10 @@ use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use volume_backup::{Destination, RepositoryPath, Snapshot};
 
-use super::repositories::{list_directory, s3_client};
+use super::repositories::{list_directory, mounted, s3_client};
 use crate::config::volume_backup::parent_prefix;
 use crate::system::block_on;
 
@@ -82,13 +82,8 @@ fn set_file(directory: &Path, name: &str, exists: bool) -> Result<()> {
     }
 }
 
-/// A share that is not mounted must not look like one without marks.
 fn root(volumes: &str) -> Result<PathBuf> {
-    ensure!(
-        Path::new(volumes).is_dir(),
-        "{volumes} does not exist on this host; mount the shared storage of backup.folder"
-    );
-    Ok(Path::new(volumes).with_file_name(SUBDIRECTORY))
+    Ok(mounted(volumes)?.with_file_name(SUBDIRECTORY))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -17,7 +17,7 @@ use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 use volume_backup::{Destination, RepositoryPath, ResticError, Snapshot};
 
-use super::repositories::{Repositories, run_in_background};
+use super::repositories::{Repositories, mounted, run_in_background};
 use crate::cluster::api::percent_encode;
 
 pub const MAX_OBJECTS: usize = 10_000;
@@ -111,10 +111,7 @@ impl Repositories {
     pub fn save_objects(&self, path: &RepositoryPath, files: &ObjectFiles, is_forced: bool) -> Result<StoredObjects> {
         let time = Timestamp::now();
         if let Destination::Directory(directory) = self.destination() {
-            ensure!(
-                Path::new(directory).is_dir(),
-                "{directory} does not exist on this host; mount the shared storage of backup.folder"
-            );
+            mounted(directory)?;
         }
         let repository = self.open(path)?;
         let restic = &repository.restic;

@@ -161,7 +161,7 @@ impl Repositories {
     pub fn snapshot_ids(&self, path: &RepositoryPath) -> Result<BTreeSet<String>> {
         let mut names = match &self.access.destination {
             Destination::Directory(directory) => {
-                list_directory(&Path::new(directory).join(format!("{path}/snapshots")), false)?
+                list_directory(&mounted(directory)?.join(format!("{path}/snapshots")), false)?
             }
             Destination::S3(s3) => {
                 let listed = block_on(s3_client(s3)?.list(&format!("{}{path}/snapshots/", s3.prefix)))?;
@@ -272,13 +272,7 @@ impl Repositories {
     /// `parent` is empty or ends with a slash.
     fn subdirectories(&self, parent: &str) -> Result<Vec<String>> {
         let mut names = match &self.access.destination {
-            Destination::Directory(directory) => {
-                ensure!(
-                    Path::new(directory).is_dir(),
-                    "{directory} does not exist on this host; mount the shared storage of backup.folder"
-                );
-                list_directory(&Path::new(directory).join(parent), true)?
-            }
+            Destination::Directory(directory) => list_directory(&mounted(directory)?.join(parent), true)?,
             Destination::S3(s3) => {
                 let prefix = format!("{}{parent}", s3.prefix);
                 let listed = block_on(s3_client(s3)?.subdirectories(&prefix))?;
@@ -314,6 +308,15 @@ pub(super) fn run_in_background<T: Send>(
         Ok(())
     };
     process::run(command, timeout, &mut watch, read_output)
+}
+
+/// A share that is not mounted must not look like an empty one.
+pub(super) fn mounted(directory: &str) -> Result<&Path> {
+    ensure!(
+        Path::new(directory).is_dir(),
+        "{directory} does not exist on this host; mount the shared storage of backup.folder"
+    );
+    Ok(Path::new(directory))
 }
 
 /// The subdirectories, or else the files. Leaves out symbolic links, which a node could have put there.
@@ -452,6 +455,21 @@ mod tests {
             }
         });
         endpoint
+    }
+
+    #[test]
+    fn share_that_is_not_mounted_is_not_empty() -> Result<()> {
+        let folder = tempfile::tempdir()?;
+        let volumes = folder.path().join("volumes");
+        let repositories = Repositories::new(VolumeBackupAccess {
+            destination: Destination::Directory(volumes.display().to_string()),
+            master_key: "key".into(),
+        });
+        let path: RepositoryPath = "shop/data/1".parse().unwrap();
+        assert!(repositories.snapshot_ids(&path).is_err());
+        std::fs::create_dir(volumes)?;
+        assert!(repositories.snapshot_ids(&path)?.is_empty());
+        Ok(())
     }
 
     #[test]
