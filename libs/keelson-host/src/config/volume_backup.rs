@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 pub use keelson_api::configuration::backup::{Retention, VolumeBackupSettings};
 use time_formats::schedule::Schedule;
 use volume_backup::secrets::Settings;
@@ -102,11 +102,16 @@ pub(super) fn check(config: &ClusterConfig, problems: &mut Problems) {
 fn check_schedule_and_limit(volumes: &VolumeBackupSettings, problems: &mut Problems) {
     if let Some(text) = &volumes.schedule {
         let schedule = Schedule::parse(text, TimeZone::UTC).ok();
-        let first = schedule.and_then(|schedule| schedule.next(Timestamp::UNIX_EPOCH));
+        let gap = schedule.as_ref().and_then(longest_gap);
         problems.require(
-            first.is_some() && !text.contains("TZ=") && !text.starts_with("@every"),
+            gap.is_some() && !text.contains("TZ=") && !text.starts_with("@every"),
             "backup.volumes.schedule",
             "expected the five fields of a CronJob's schedule, such as \"30 2 * * *\"",
+        );
+        problems.require(
+            gap.is_none_or(|gap| gap <= volumes.retention().daily),
+            "backup.volumes.keepFor",
+            "expected at least the longest time between two backups of schedule",
         );
     }
     if let Some(zone) = &volumes.time_zone {
@@ -123,6 +128,18 @@ fn check_schedule_and_limit(volumes: &VolumeBackupSettings, problems: &mut Probl
     );
 }
 
+/// `None` if the schedule has no times. It looks at one time a day, so the result can be up to a day too short.
+fn longest_gap(schedule: &Schedule) -> Option<Duration> {
+    let mut time = schedule.next(Timestamp::UNIX_EPOCH)?;
+    let mut longest = Duration::ZERO;
+    for _ in 0..366 {
+        let Some(next) = schedule.next(time) else { break };
+        longest = longest.max(next.duration_since(time).unsigned_abs());
+        time = next.max(time.checked_add(SignedDuration::from_hours(24)).ok()?);
+    }
+    Some(longest)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -135,6 +152,9 @@ mod tests {
             (json!({}), true, 1),
             (json!({"schedule": "30 2 * * *", "timeZone": "UTC"}), true, 2),
             (json!({"schedule": "0 0 30 2 *"}), false, 2),
+            (json!({"schedule": "0 0 * * 0", "keepFor": "168h"}), true, 2),
+            (json!({"schedule": "0 0 * * 0", "keepFor": "167h"}), false, 2),
+            (json!({"schedule": "* * * 1 *"}), false, 2),
             (json!({"schedule": "@every 1s"}), false, 2),
             (json!({"schedule": "@daily", "timeZone": "Nowhere"}), false, 2),
             (json!({"timeZone": "UTC"}), false, 2),
