@@ -38,7 +38,7 @@ pub struct Summary {
     /// The generation that this status describes.
     #[serde(skip_serializing_if = "is_default")]
     pub observed_generation: Option<i64>,
-    /// A summary of the conditions. Absent until kube-controller-manager has seen the object.
+    /// A summary of the conditions. Absent until kube-controller-manager or keelson-agent has seen the object.
     #[serde(skip_serializing_if = "is_default")]
     pub phase: Option<Phase>,
     /// What is happening, what it is waiting for, or why it has ended.
