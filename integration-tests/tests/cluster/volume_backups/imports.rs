@@ -41,8 +41,12 @@ fn other_backups_are_unreachable_without_an_import() {
     for user in [&neighbor, &successor] {
         import_and_withdraw(fixture, user, backup);
     }
-    let claims = Vec::from_iter(successor.backups().iter().map(|own| own["spec"]["claimName"].clone()));
-    assert_eq!(claims, [CREDITS, DEBITS], "its own backups stay");
+    // There may be more, because a new volume's first backup is scheduled within minutes.
+    let own = successor.backups();
+    for claim in [CREDITS, DEBITS] {
+        let is_of_claim = |object: &Value| object["spec"]["claimName"] == claim;
+        assert!(own.iter().any(is_of_claim), "its own backup of {claim} stays");
+    }
 }
 
 fn is_listed(user: &User, backup: &Value) -> bool {
