@@ -146,10 +146,35 @@ fn the_parts_of_a_program_know_only_those_below_them() {
 }
 
 /// Each crate that the selected packages and their tests compile, with its features.
-fn compiled_crates(selection: &str) -> BTreeSet<String> {
-    let tree = cargo(&["tree", selection, "--prefix=none", "--format={p} [{f}]"]);
+fn compiled_crates(options: &str) -> BTreeSet<String> {
+    let mut arguments = vec!["tree", "--prefix=none", "--format={p} [{f}]"];
+    arguments.extend(options.split(' '));
+    let tree = cargo(&arguments);
     let crates = tree.lines().filter(|line| !line.is_empty());
     crates.map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+/// It is the slowest dependency. Cargo compiles it again for a build script if any crate below it has other features there.
+#[test]
+fn build_script_shares_k8s_openapi_with_the_programs() {
+    let below = cargo(&[
+        "tree",
+        "--package=k8s-openapi",
+        "--edges=normal,no-proc-macro",
+        "--prefix=none",
+    ]);
+    for selection in ["--edges=no-dev", "--workspace"] {
+        // Without a target, the tree shows only one of the two builds.
+        let compiled = compiled_crates(&format!("{selection} --target=host-tuple"));
+        for line in below.lines() {
+            let prefix = format!("{} [", line.trim_end_matches(" (*)"));
+            let builds = Vec::from_iter(compiled.iter().filter(|each| each.starts_with(&prefix)));
+            assert!(
+                builds.len() <= 1,
+                "enable the same features in the build dependencies of discovery: {builds:#?}"
+            );
+        }
+    }
 }
 
 #[test]
