@@ -91,7 +91,7 @@ MAIN_FILES = (
     "integration-tests/benchmarks",
 )
 # What the `keelson` executable has outside of deploy/keelson.
-HOST_CRATES = ("agent", "libs/keelson-host")
+HOST_CRATES = ("agent", "libs/keelson-api", "libs/keelson-host")
 TESTS = "integration-tests/tests"
 # Its subdirectories belong to one part each, except for the manual's.
 HOST_TESTS = (f"{TESTS}/systemd/*.*", f"{TESTS}/systemd/manual")
@@ -141,7 +141,7 @@ FULL: dict[str, Part] = {
         ),
         files=(*HOST_TESTS, f"{TESTS}/systemd/migration/mod.rs", "docs", "README.md", "deploy/README.md"),
         covers=(
-            *(*HOST_CRATES, "deploy", "libs/daemon", "libs/keelson-api"),
+            *(*HOST_CRATES, "deploy", "libs/daemon"),
             *("libs/local-volumes", "libs/volume-backup", "libs/volume-planning"),
         ),
     ),
@@ -163,7 +163,7 @@ FULL: dict[str, Part] = {
             *(f"{TESTS}/differential/*.rs", f"{TESTS}/differential/api"),
             *("integration-tests/recordings", "libs/cel/tests"),
         ),
-        covers=("libs/api", "libs/unstructured"),
+        covers=("libs/unstructured",),
     ),
     "go-clients": Part(
         GO_CLIENTS,
@@ -193,7 +193,7 @@ FULL: dict[str, Part] = {
         ("libfaketime",),
         env={"KEELSON_CASES": "60"},
         files=(f"{TESTS}/chaos",),
-        covers=("apiserver/raft", "kubelet", "libs/client", "libs/controller"),
+        covers=("apiserver/raft", "kubelet", "libs/controller"),
     ),
     "seeds-api": Part(
         DIFFERENTIAL_API,
@@ -201,7 +201,7 @@ FULL: dict[str, Part] = {
         new_seed=True,
         env={"KEELSON_CASES": "10000", "KEELSON_UPSTREAM": "1"},
         files=(f"{TESTS}/differential/*.rs", f"{TESTS}/differential/api", "integration-tests/recordings"),
-        covers=("apiserver", "libs/api", "libs/cel", "libs/unstructured"),
+        covers=("apiserver", "libs/cel", "libs/unstructured"),
     ),
     "seeds-growth": Part(
         GROWTH,
@@ -261,7 +261,7 @@ FULL: dict[str, Part] = {
         new_seed=True,
         optimized=True,
         files=(*HOST_TESTS, f"{TESTS}/systemd/lifecycle"),
-        covers=(*HOST_CRATES, "apiserver/raft", "deploy", "libs/client", "libs/daemon"),
+        covers=(*HOST_CRATES, "apiserver/raft", "deploy", "libs/daemon"),
     ),
     "kernel": Part(
         KERNEL,
