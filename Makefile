@@ -98,6 +98,7 @@ test: python
 	@$(RUNNER) test
 
 test-unit: python
+	@deploy/plan-build unit "$(TARGET)"
 	@$(RUNNER) unit
 
 test-full: python

@@ -42,6 +42,8 @@ class BuildScriptsTest(unittest.TestCase):
             (crate, 64, ["-C", "codegen-units=16"]),
             ([*crate, "--cap-lints", "allow"], 64, ["-C", "codegen-units=1"]),
             ([*crate, "-C", "codegen-units=3"], 2, []),
+            ([*crate, "-Ccodegen-units=3"], 2, []),
+            ([*crate, "--emit=llvm-ir"], 2, []),
             (["-vV"], 2, []),
         ]:
             command = [ROOT / ".cargo/rustc-wrapper", "printf", "%s\\n", *arguments]
