@@ -269,7 +269,8 @@ fn no_dependency_is_dead() {
             }
         }
     }
-    assert_eq!(dead, Vec::<String>::new());
+    // They choose the features of its build script's dependencies.
+    assert_eq!(dead, ["discovery: jiff", "discovery: schemars"]);
 }
 
 /// Whether a path begins with this name. A module of the same name in another path does not count.
