@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use diagnosis::Json;
+use api::Object as _;
+use api::core::v1::Node;
 use keelson_host::cluster::api::{ApiClient, advise_if_unreachable};
 use keelson_host::cluster::config_store::StoredConfig;
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::config::ClusterConfig;
 use keelson_host::system::block_on;
-use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use results::{Check, Results, Verdict};
@@ -60,7 +60,7 @@ struct CheckRun<'a> {
     skip: &'a [OptionalCheck],
     probe_timeout: Duration,
     /// The selected Nodes.
-    nodes: &'a [Value],
+    nodes: &'a [Node],
     cluster_size: usize,
     results: &'a Results,
 }
@@ -88,7 +88,7 @@ async fn check_and_clean_up(api: &ApiClient, arguments: &CheckArguments) -> Resu
         .await
         .map_err(advise_if_unreachable)?
         .waiting_for_restarts();
-    let nodes = api.list("/api/v1/nodes", "").await?;
+    let nodes = keelson_host::cluster::nodes::list_objects(&api).await?;
     let cluster_size = nodes.len();
     let nodes = select_nodes(nodes, &arguments.nodes)?;
     // A user may lack the permission to read it. The advice, and whether the gateway is tested, then follow the defaults.
@@ -140,7 +140,7 @@ async fn run_checks(run: &CheckRun<'_>) -> Result<()> {
     run.results.print(Check::Pods);
     ensure!(!pods.is_empty(), "no pod runs, so nothing else was tested");
     let with_pod = BTreeSet::from_iter(pods.iter().map(|pod| pod.node.as_str()));
-    for node in run.nodes.iter().map(Json::name).filter(|node| !with_pod.contains(node)) {
+    for node in run.nodes.iter().map(Node::name).filter(|node| !with_pod.contains(node)) {
         for check in Check::ON_EACH_NODE {
             run.results.record(check, node, Verdict::skipped("no pod runs there"));
         }
@@ -160,7 +160,7 @@ async fn run_checks(run: &CheckRun<'_>) -> Result<()> {
     Ok(())
 }
 
-fn select_nodes(mut nodes: Vec<Value>, names: &[String]) -> Result<Vec<Value>> {
+fn select_nodes(mut nodes: Vec<Node>, names: &[String]) -> Result<Vec<Node>> {
     for name in names {
         let exists = nodes.iter().any(|node| node.name() == name);
         ensure!(exists, "node {name:?} not found; see `kubectl get nodes`");

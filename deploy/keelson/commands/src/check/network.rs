@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{Context, Result};
-use api::Object as _;
-use api::core::v1::Node;
 use check_pod::OPEN_PORT;
 use diagnosis::Json;
 use futures_util::{StreamExt, stream};
@@ -159,7 +157,6 @@ async fn create_ingress(run: &CheckRun<'_>, host: &str) -> Result<Ingress> {
     let ingress = json!({"metadata": {"name": NAME}, "spec": {"ingressClassName": class.name(), "rules": [rule]}});
     let created = run.api.create(&run.path(NETWORKING, "ingresses"), &ingress).await;
     created.context("cannot create an Ingress")?;
-    let nodes = Vec::from_iter(run.nodes.iter().filter_map(|node| Node::from_value(node.clone()).ok()));
-    let nodes = nodes.iter().filter_map(ClusterNode::from_object);
+    let nodes = run.nodes.iter().filter_map(ClusterNode::from_object);
     Ok(Ingress::Created(nodes.map(|node| (node.name, node.address)).collect()))
 }

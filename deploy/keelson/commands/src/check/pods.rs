@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
+use api::Object as _;
 use check_pod::{Outcome, Probe, Task};
 use diagnosis::Json;
 use futures_util::{StreamExt, stream};
@@ -74,11 +75,13 @@ pub async fn start(run: &CheckRun<'_>) -> Result<Vec<CheckPod>> {
 
     let mut ready = Vec::new();
     for node in run.nodes {
-        let condition = node.condition("Ready");
-        if condition["status"] == "True" {
+        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let condition = conditions.find(|condition| condition.type_ == "Ready");
+        if condition.is_some_and(|condition| condition.status == "True") {
             ready.push(node.name());
         } else {
-            let cause = format!("the node is not Ready. {}", condition["message"].text());
+            let message = condition.and_then(|condition| condition.message.as_deref());
+            let cause = format!("the node is not Ready. {}", message.unwrap_or_default());
             run.results.record(Check::Pods, node.name(), Verdict::failed(cause));
         }
     }
