@@ -14,6 +14,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1 as apiregistration;
 use k8s_openapi::schemars::SchemaGenerator;
 use serde_json::{Map, Value};
+// Dependencies only for their features.
+use jiff as _;
+use schemars as _;
 
 /// Registers types and everything they refer to.
 macro_rules! register {

@@ -269,8 +269,7 @@ fn no_dependency_is_dead() {
             }
         }
     }
-    // They choose the features of its build script's dependencies.
-    assert_eq!(dead, ["discovery: jiff", "discovery: schemars"]);
+    assert_eq!(dead, Vec::<String>::new());
 }
 
 /// Whether a path begins with this name. A module of the same name in another path does not count.
