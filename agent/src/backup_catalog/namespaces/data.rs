@@ -73,7 +73,7 @@ fn state_of(
 
 /// Whether a replica of the StatefulSet will use the claim.
 fn is_expected(set: &StatefulSet, claim: &str) -> bool {
-    let Some(spec) = &set.spec else { return false };
+    let spec = &set.spec;
     let first = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
     let ordinals = first..first.saturating_add(spec.replicas.unwrap_or(1));
     spec.volume_claim_templates.iter().flatten().any(|template| {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 pub use keelson_api::configuration::backup::{Retention, VolumeBackupSettings};
-use time_formats::schedule::Schedule;
+use time_formats::Schedule;
 use volume_backup::secrets::Settings;
 use volume_backup::{Destination, S3Destination};
 
