@@ -67,7 +67,10 @@ impl VolumeOperation for VolumeBackupSpec {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(extend("x-kubernetes-validations" = [
     {"rule": "self.claimName == oldSelf.claimName", "message": "claimName is immutable"},
-    {"rule": "self.?existingID == oldSelf.?existingID", "message": "existingID is immutable"},
+    {
+        "rule": "has(self.existingID) == has(oldSelf.existingID) && (!has(self.existingID) || self.existingID == oldSelf.existingID)",
+        "message": "existingID is immutable",
+    },
 ]))]
 pub struct VolumeBackupSpec {
     /// The PersistentVolumeClaim, in the same namespace.
