@@ -172,6 +172,12 @@ impl Copier {
             "copy a volume",
             "fix the cause, or delete the VolumeSnapshot or the new PVC",
         );
+        if let Some(target) = ProvisionedVolume::from_volume(&volume) {
+            // A Btrfs snapshot that a crash has left holds disk space, so it must not wait for a slot or for the source.
+            // The copy and the removal of the volume try again, and report the error.
+            let staging = super::staging_path(&target.path);
+            let _ = tokio::task::spawn_blocking(move || super::btrfs::remove_snapshot(&staging)).await;
+        }
         loop {
             let copied = self.copy(&volume, &cache, &cancel).await;
             if cancel.is_cancelled() {

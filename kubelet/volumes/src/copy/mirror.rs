@@ -9,8 +9,11 @@
 //!
 //! After the first pass, a [`ChangeTracker`] selects what to visit. Without one, every pass visits everything.
 //!
+//! A Btrfs snapshot of the source does not change, so one pass over it completes the copy.
+//!
 //! The source is reached only through descriptors, so that a symlink is never followed and a FIFO or device never opened.
 
+use super::btrfs::{self, Snapshot};
 use super::file_index::FileIndex;
 use super::tracker::{ChangeTracker, Selection};
 use super::{cannot, file};
@@ -49,15 +52,18 @@ pub(crate) struct FileVersion {
 impl FileVersion {
     /// `None` if the file has not settled.
     pub(crate) fn of(metadata: &Metadata) -> Option<Self> {
-        let changed = (metadata.ctime(), metadata.ctime_nsec());
         // Some file systems store whole seconds.
-        let margin = SETTLE_TIME + Duration::from_secs((changed.1 == 0).into());
-        (!changed_within(metadata, margin)).then(|| Self {
-            device: metadata.dev(),
+        let margin = SETTLE_TIME + Duration::from_secs((metadata.ctime_nsec() == 0).into());
+        (!changed_within(metadata, margin)).then(|| Self::on_device(metadata.dev(), metadata))
+    }
+
+    fn on_device(device: u64, metadata: &Metadata) -> Self {
+        Self {
+            device,
             inode: metadata.ino(),
             size: metadata.size(),
-            changed,
-        })
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+        }
     }
 }
 
@@ -69,8 +75,13 @@ pub(crate) fn changed_within(metadata: &Metadata, period: Duration) -> bool {
     jiff::Timestamp::now().as_nanosecond().abs_diff(change_time(metadata)) < period.as_nanos()
 }
 
+struct SnapshotPass {
+    original_device: u64,
+    has_nested_subvolume: bool,
+}
+
 pub(super) struct Mirror<'a> {
-    source: &'a Path,
+    pub source: &'a Path,
     pub target: PathBuf,
     /// Filled by [`Self::audit`].
     pub index: FileIndex,
@@ -88,6 +99,10 @@ pub(super) struct Mirror<'a> {
     deadline: Option<Instant>,
     /// No pass follows, so files are copied even while they change.
     is_last_pass: bool,
+    /// Set while a pass reads a snapshot.
+    snapshot_pass: Option<SnapshotPass>,
+    /// The last pass has read a snapshot.
+    is_from_snapshot: bool,
     /// Aborts the copy by failing.
     check: Box<dyn Fn() -> io::Result<()> + 'a>,
 }
@@ -109,6 +124,8 @@ impl<'a> Mirror<'a> {
             changes: 0,
             deadline: None,
             is_last_pass: false,
+            snapshot_pass: None,
+            is_from_snapshot: false,
             check: Box::new(check),
         })
     }
@@ -119,6 +136,7 @@ impl<'a> Mirror<'a> {
         self.changes = 0;
         self.position = "/".into();
         self.deadline = deadline;
+        self.is_from_snapshot = false;
         let tracker = self.tracker.as_mut();
         let selection = tracker
             .zip(writable)
@@ -130,6 +148,29 @@ impl<'a> Mirror<'a> {
         }
     }
 
+    /// Brings the copy to the state of a snapshot, and ends the tracking. Returns false if the snapshot lacks some of the
+    /// volume. Other passes can then continue.
+    pub(super) fn pass_over(&mut self, snapshot: &Snapshot<'_>) -> io::Result<bool> {
+        self.tracker = None;
+        let Ok(source) = snapshot.open(self.source).inspect_err(btrfs::log_fallback) else {
+            return Ok(false);
+        };
+        self.position = "/".into();
+        self.deadline = None;
+        self.is_from_snapshot = true;
+        self.snapshot_pass = Some(SnapshotPass {
+            original_device: snapshot.original_device(),
+            has_nested_subvolume: false,
+        });
+        let updated = self.update(&source, &self.target.clone(), 0, None);
+        let is_incomplete = self.snapshot_pass.take().is_some_and(|pass| pass.has_nested_subvolume);
+        updated.map_err(cannot("copy", &self.position))?;
+        if is_incomplete {
+            btrfs::log_fallback(&io::Error::other("a volume contains a subvolume"));
+        }
+        Ok(!is_incomplete)
+    }
+
     /// Completes the copy with each file as it is found.
     pub(super) fn last_pass(&mut self) -> io::Result<()> {
         self.tracker = None;
@@ -138,11 +179,13 @@ impl<'a> Mirror<'a> {
     }
 
     /// Builds the index. Returns false if the tracker has missed a write before `instant`, such as one through a hard
-    /// link that existed only between two passes, or through a mapping of a process outside the pods.
+    /// link that existed only between two passes, or through a mapping of a process outside the pods. Also
+    /// returns false if a snapshot has only a part of a write, which no later backup could tell from the file's times.
     pub(super) fn audit(&mut self, instant: jiff::Timestamp) -> io::Result<bool> {
         self.index = FileIndex::default();
         self.position = "/".into();
-        let source = self.tracker.take().map(|_| self.open_source()).transpose()?;
+        let may_have_missed = self.tracker.take().is_some() || self.is_from_snapshot;
+        let source = may_have_missed.then(|| self.open_source()).transpose()?;
         let limit = instant.as_nanosecond() - SETTLE_TIME.as_nanos().cast_signed();
         self.audit_entry(source.as_ref(), &self.target.clone(), limit)
     }
@@ -155,6 +198,12 @@ impl<'a> Mirror<'a> {
             let Some((source, version)) = source.zip(version) else {
                 return Ok(true);
             };
+            if self.is_from_snapshot
+                && self.unconfirmed.contains(&copy.ino())
+                && self.is_torn(source, target, version)?
+            {
+                return Ok(false);
+            }
             let original = source.metadata()?;
             let visible = |file: &Metadata| (file.size(), file.mtime(), file.mtime_nsec());
             let is_comparable = original.ino() == version.inode && change_time(&original) < limit;
@@ -174,6 +223,21 @@ impl<'a> Mirror<'a> {
             }
         }
         Ok(is_complete)
+    }
+
+    /// Whether the original still has the version of the copy, but other contents.
+    fn is_torn(&self, source: &File, target: &Path, version: FileVersion) -> io::Result<bool> {
+        let has_version = || -> io::Result<bool> {
+            let original = source.metadata()?;
+            Ok(FileVersion::on_device(original.dev(), &original) == version)
+        };
+        // A new write can begin during the comparison.
+        Ok(has_version()? && !self.has_same_contents(source, target)? && has_version()?)
+    }
+
+    fn has_same_contents(&self, source: &File, target: &Path) -> io::Result<bool> {
+        let copy = File::options().read(true).custom_flags(libc::O_NOATIME).open(target)?;
+        file::has_contents(&open_contents(source)?, &copy, &*self.check)
     }
 
     fn open_source(&self) -> io::Result<File> {
@@ -210,7 +274,15 @@ impl<'a> Mirror<'a> {
             return Err(too_large());
         }
         let metadata = source.metadata()?;
-        let (version, changes) = (FileVersion::of(&metadata), self.changes);
+        let version = match &mut self.snapshot_pass {
+            Some(pass) if btrfs::is_placeholder(&metadata) => {
+                pass.has_nested_subvolume = true;
+                return Ok(());
+            }
+            Some(pass) => Some(FileVersion::on_device(pass.original_device, &metadata)),
+            None => FileVersion::of(&metadata),
+        };
+        let changes = self.changes;
         if metadata.is_dir() {
             self.update_entries(source, target, depth, selection)?;
         }
@@ -226,7 +298,8 @@ impl<'a> Mirror<'a> {
         if version.is_none() {
             self.revisit();
         }
-        let link = self.links.join(format!("{}-{}", metadata.dev(), metadata.ino()));
+        let device = version.map_or(metadata.dev(), |version| version.device);
+        let link = self.links.join(format!("{device}-{}", metadata.ino()));
         let is_linked = !metadata.is_dir() && metadata.nlink() > 1;
         if !metadata.is_dir() {
             self.track(|tracker, path| tracker.record(&metadata, path));
@@ -257,14 +330,14 @@ impl<'a> Mirror<'a> {
         if !self.unconfirmed.contains(&inode) {
             return Ok(());
         }
-        let is_final = !changed_within(metadata, MAX_WRITE_TIME);
-        if !is_final && self.changes > 0 {
+        let is_live = self.snapshot_pass.is_none();
+        let is_final = is_live && !changed_within(metadata, MAX_WRITE_TIME);
+        if is_live && !is_final && self.changes > 0 {
             // The next pass would have to compare it again.
             self.revisit();
             return Ok(());
         }
-        let copy = File::options().read(true).custom_flags(libc::O_NOATIME).open(target)?;
-        if !file::has_contents(&open_contents(source)?, &copy, &*self.check)? {
+        if !self.has_same_contents(source, target)? {
             self.copied.insert(inode, None);
         } else if is_final {
             self.unconfirmed.remove(&inode);
@@ -283,6 +356,10 @@ impl<'a> Mirror<'a> {
         let from = open_contents(source)?;
         let to = File::create_new(target)?;
         file::flush(&from)?;
+        // Unlike a reflink, a snapshot does not wait for a write in flight.
+        if self.snapshot_pass.is_some() {
+            self.unconfirmed.insert(to.metadata()?.ino());
+        }
         // The next pass replaces the copy of a file that has not settled.
         if !is_settled || file::reflink(&from, &to) {
             return Ok(());

@@ -3,6 +3,7 @@
 //!
 //! A copy is built in a staging directory and renamed when it is durable, so a volume that exists is complete.
 
+mod btrfs;
 pub(super) mod file;
 pub(super) mod file_index;
 mod freezer;
@@ -16,6 +17,7 @@ mod tracker;
 
 use super::provisioned::ProvisionedVolume;
 use super::{processes, quota};
+use btrfs::Subvolume;
 use file_index::FileIndex;
 use kubelet_base::dir_usage::{self, DiskUsage};
 use kubelet_base::walk;
@@ -31,6 +33,7 @@ use tracker::{ChangeTracker, TrackingBudget};
 
 const PASSES_BEFORE_PAUSE: usize = 3;
 const PASSES_DURING_PAUSE: usize = 10;
+const MAX_PAUSE: Duration = Duration::from_secs(freezer::MAX_PAUSE_SECONDS as u64);
 
 pub(crate) struct CopyRequest {
     pub source: PathBuf,
@@ -52,7 +55,8 @@ pub(crate) struct FinishedCopy {
 }
 
 /// Creates each target with the data that its source had at one instant, which is the same for all. If the data keeps
-/// changing, calls `pause` and holds its result while it finishes. `writers` lists the processes that can change it.
+/// changing, calls `pause` and holds its result while it takes a Btrfs snapshot, or else while it finishes. `writers`
+/// lists the processes that can change the data.
 ///
 /// Returns a result for each request, which is `None` if the target already existed. A copy that fails or is cancelled
 /// leaves nothing behind, and the others continue.
@@ -88,6 +92,7 @@ pub(crate) fn create<P>(
 
 struct StagedCopy<'a> {
     mirror: Mirror<'a>,
+    staging: PathBuf,
     /// Opened before the writes, so that syncfs reports their errors.
     file_system: File,
 }
@@ -111,7 +116,11 @@ impl<'a> CopyGroup<'a> {
         holds
     }
 
-    fn copy_at_one_instant<P>(&mut self, pause: impl Fn() -> P) -> bool {
+    fn staged(&self) -> impl Iterator<Item = &StagedCopy<'a>> {
+        self.members.iter().flatten().flatten()
+    }
+
+    fn start_tracking(&mut self) {
         let budget = TrackingBudget::new();
         self.all(|mirror| {
             let tracker = ChangeTracker::new(budget.clone());
@@ -120,19 +129,65 @@ impl<'a> CopyGroup<'a> {
             mirror.tracker = tracker.inspect_err(warn).ok();
             Ok(true)
         });
+    }
+
+    fn copy_at_one_instant<P>(&mut self, pause: impl Fn() -> P) -> bool {
+        self.start_tracking();
         // An audit ends the tracking, so the second attempt visits every file.
         for _ in 0..2 {
-            let instant = self.converge(PASSES_BEFORE_PAUSE, None).or_else(|| {
-                let _paused = pause();
-                let thaw = Instant::now() + Duration::from_secs(freezer::MAX_PAUSE_SECONDS.into());
-                self.converge(PASSES_DURING_PAUSE, Some(thaw))
-            });
+            let instant = self
+                .converge(PASSES_BEFORE_PAUSE, None)
+                .or_else(|| self.finish_on_btrfs(&pause))
+                .or_else(|| {
+                    let _paused = pause();
+                    self.converge(PASSES_DURING_PAUSE, Some(Instant::now() + MAX_PAUSE))
+                });
             let Some(instant) = instant else { return false };
             if self.all(|mirror| mirror.audit(instant)) {
                 return true;
             }
         }
         false
+    }
+
+    /// Returns the instant of the copies, if they are complete.
+    fn finish_on_btrfs<P>(&mut self, pause: &impl Fn() -> P) -> Option<jiff::Timestamp> {
+        let sources = Vec::from_iter(self.staged().map(|staged| staged.mirror.source));
+        let subvolume = Subvolume::containing(&sources)
+            .inspect_err(btrfs::log_fallback)
+            .ok()??;
+        let copied = self.copy_from_snapshot(&subvolume, pause);
+        let instant = copied.inspect_err(btrfs::log_fallback).ok().flatten();
+        // The changes made during a failed attempt must not lengthen the next pause.
+        instant.or_else(|| self.converge(PASSES_BEFORE_PAUSE, None))
+    }
+
+    /// `None` if the snapshot lacks some of the data.
+    fn copy_from_snapshot<P>(
+        &mut self,
+        subvolume: &Subvolume,
+        pause: &impl Fn() -> P,
+    ) -> io::Result<Option<jiff::Timestamp>> {
+        let Some(staging) = self.staged().next().map(|staged| staged.staging.clone()) else {
+            return Ok(None);
+        };
+        subvolume.sync()?;
+        let started = Instant::now();
+        let paused = pause();
+        // The system calls in progress end, and any write after the pause gets a new time.
+        std::thread::sleep(mirror::SETTLE_TIME);
+        let instant = jiff::Timestamp::now();
+        let snapshot = subvolume.snapshot(&staging)?;
+        let has_thawed = started.elapsed() >= MAX_PAUSE;
+        drop(paused);
+        if has_thawed {
+            return Err(io::Error::other("the snapshot took longer than a pause may last"));
+        }
+        if self.all(|mirror| mirror.pass_over(&snapshot)) {
+            return Ok(Some(instant));
+        }
+        self.start_tracking();
+        Ok(None)
     }
 
     /// Returns the start of the first pass that finds no change in any volume.
@@ -220,7 +275,11 @@ fn stage<'a>(request: &'a CopyRequest, eviction: &DiskThresholds) -> io::Result<
         reserve.check(DiskUsage::default())
     };
     let mirror = Mirror::new(source, &staging, check)?;
-    Ok(Some(StagedCopy { mirror, file_system }))
+    Ok(Some(StagedCopy {
+        mirror,
+        staging,
+        file_system,
+    }))
 }
 
 fn staging_path(volume: &Path) -> PathBuf {
@@ -229,6 +288,7 @@ fn staging_path(volume: &Path) -> PathBuf {
 
 pub(super) fn remove_staging(volume: &Path) -> io::Result<()> {
     let staging = staging_path(volume);
+    btrfs::remove_snapshot(&staging)?;
     // A finished volume has taken over the project.
     if staging.try_exists()? && !volume.try_exists()? {
         quota::release(&staging)?;

@@ -482,3 +482,117 @@ fn index_shows_the_changes_that_keep_size_and_modification_time_as_root() {
         assert_eq!(copy().has_hidden_change(previous), expected, "{change}");
     }
 }
+
+/// Runs a script when the pause ends.
+struct OnThaw<'a>(&'a Disk, &'a str);
+
+impl Drop for OnThaw<'_> {
+    fn drop(&mut self) {
+        self.0.sh(self.1);
+    }
+}
+
+/// Copies each source to `<source>.copy`, and appends to its file `log` before each pass outside a pause.
+/// Returns the number of pauses and the first copy's index.
+fn copy_busy(disk: &Disk, sources: &[&str], on_pause: &str, on_thaw: &str) -> (usize, FileIndex) {
+    let pauses = std::cell::Cell::new(0);
+    let is_paused = || disk.0.path().join("paused").exists();
+    let write = || {
+        for source in sources.iter().filter(|_| !is_paused()) {
+            disk.sh(&format!("echo row >> {source}/log"));
+        }
+        Vec::new()
+    };
+    let on_thaw = format!("rm paused; {on_thaw}");
+    let pause = || {
+        pauses.set(pauses.get() + 1);
+        disk.sh(&format!("touch paused; {on_pause}"));
+        OnThaw(disk, &on_thaw)
+    };
+    let requests = Vec::from_iter(sources.iter().map(|it| disk.request(it, &format!("{it}.copy"))));
+    let copied = create(
+        &requests,
+        &DiskThresholds::default(),
+        Consistency::Required,
+        &write,
+        pause,
+    );
+    let mut copies = Vec::from_iter(copied.into_iter().map(|copy| copy.unwrap().unwrap()));
+    assert_eq!(disk.sh("find . -name '*.partial'"), "");
+    (pauses.get(), copies.remove(0).index)
+}
+
+#[test]
+fn busy_group_on_btrfs_is_copied_from_a_snapshot_as_root() {
+    let disk = Disk::new("btrfs");
+    disk.sh(
+        "mkdir second; cd source; mkdir d; echo a > d/file; ln d/file hard; echo b > gone; ln -s d link
+        touch nocow; chattr +C nocow; yes | head -c 64K > nocow",
+    );
+    let on_pause = "cd source; echo c >> hard; rm gone; mv d e; echo d >> nocow; cd ..; cp -a source second/seen
+        cp -a second expected";
+    let on_thaw = "test -d .source.copy.partial/btrfs-snapshot; rm -r source/* second/*";
+    assert_eq!(copy_busy(&disk, &["source", "second"], on_pause, on_thaw).0, 1);
+    assert_eq!(disk.describe("source.copy"), disk.describe("expected/seen"));
+    assert_eq!(disk.describe("second.copy"), disk.describe("expected"));
+}
+
+#[test]
+fn index_is_the_same_with_and_without_a_snapshot_as_root() {
+    let disk = Disk::new("btrfs");
+    let (_, previous) = copy_busy(&disk, &["source"], "echo new > source/file", "true");
+    let requests = [disk.request("source", "idle")];
+    let pause = || panic!("an idle volume needs no pause");
+    let mut copied = create(
+        &requests,
+        &DiskThresholds::default(),
+        Consistency::Required,
+        &this_process,
+        pause,
+    );
+    assert!(!copied.remove(0).unwrap().unwrap().index.has_hidden_change(previous));
+}
+
+#[test]
+fn btrfs_volume_is_complete_in_every_layout_as_root() {
+    for (layout, sources, expected_pauses) in [
+        ("rmdir source; btrfs subvolume create source", vec!["source"], 1),
+        ("mv source real; ln -s real source", vec!["source"], 1),
+        (
+            "btrfs subvolume create source/in; echo a > source/in/file",
+            vec!["source"],
+            2,
+        ),
+        ("btrfs subvolume create second", vec!["source", "second"], 1),
+        (
+            "mkdir real; echo a > real/file; mount --bind real source",
+            vec!["source"],
+            1,
+        ),
+    ] {
+        let disk = Disk::new("btrfs");
+        disk.sh(layout);
+        let (pauses, _) = copy_busy(&disk, &sources, "echo last >> source/log", "true");
+        assert_eq!(pauses, expected_pauses, "{layout}");
+        for source in sources {
+            disk.sh(&format!("diff -r {source}/ {source}.copy"));
+        }
+    }
+}
+
+#[test]
+fn snapshot_left_by_a_crash_is_deleted_as_root() {
+    let disk = Disk::new("btrfs");
+    disk.sh("echo data > source/file; mkdir .copy.partial");
+    let subvolume = Subvolume::containing(&[&disk.0.path().join("source")])
+        .unwrap()
+        .unwrap();
+    let staging = disk.0.path().join(".copy.partial");
+    let _left = std::mem::ManuallyDrop::new(subvolume.snapshot(&staging).unwrap());
+    assert_eq!(disk.sh("cat .copy.partial/btrfs-snapshot/source/file"), "data\n");
+    remove_staging(&disk.0.path().join("copy")).unwrap();
+    assert_eq!(
+        disk.sh("ls -A; btrfs subvolume list .; cat source/file"),
+        "source\ndata\n"
+    );
+}
