@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use integration_tests::Cluster;
+use integration_tests::{Cluster, poll};
 
 use crate::process;
 use crate::report::{self, BenchmarkResult, Measurement};
@@ -15,6 +15,8 @@ use crate::volume_move::{DEFAULT_SIZE_MIB, SIZE_VARIABLE, timed};
 
 const FILES_VARIABLE: &str = "KEELSON_BENCH_FILES";
 const DEFAULT_FILES: u64 = 1_000_000;
+/// The kubelet copies a smaller volume even if it is unchanged.
+const MIN_FILES: u64 = 10_000;
 const FILES_PER_DIRECTORY: u64 = 1000;
 /// A volume counts as unchanged only if its last backup began a minute after the last write.
 const DATA_AGE: Duration = Duration::from_secs(62);
@@ -92,6 +94,7 @@ impl Fixture {
         // A backup location cannot be in /tmp.
         let directory = tempfile::tempdir_in("/srv")?;
         let with_directory = |text: &str| text.replace("DIRECTORY", &directory.path().to_string_lossy());
+        std::fs::create_dir(directory.path().join("backups"))?;
         let mount = LoopMount::new(directory.path(), kind, size_mib)?;
         let cluster = Cluster::with_config(&with_directory(&CONFIG.replace("INTERVAL", interval)));
         cluster
@@ -125,6 +128,19 @@ impl Fixture {
         let status = volumes["items"][0]["metadata"]["annotations"]["keelson.dev/backup-status"].as_str();
         let status: serde_json::Value = serde_json::from_str(status.unwrap_or_default()).unwrap_or_default();
         status["lastGood"].clone()
+    }
+
+    /// The times in the pod's log, once it has two more than now. A pause counts only between two of them.
+    fn wait_for_ticks(&self) -> Vec<f64> {
+        let read = || -> Vec<f64> {
+            let text = std::fs::read_to_string(self.volume.join("ticks")).unwrap_or_default();
+            text.lines().filter_map(|line| line.parse().ok()).collect()
+        };
+        let before = read().len();
+        poll("the pod writes its log", || {
+            let ticks = read();
+            (ticks.len() >= before + 2).then_some(ticks).ok_or_else(String::new)
+        })
     }
 
     /// The CPU time of the kubelet and its restic processes, from one scheduled backup to the next that finds no change.
@@ -162,6 +178,7 @@ pub fn measure() -> Result<()> {
 
 fn measure_small_files(kind: &str) -> Result<()> {
     let files = testing::env_number(FILES_VARIABLE, DEFAULT_FILES);
+    ensure!(files >= MIN_FILES, "{FILES_VARIABLE} must be at least {MIN_FILES}");
     let fixture = Fixture::new(kind, files / 64 + 4096, "1m")?;
     // Outside the volume, so that no scheduled backup copies a part of them.
     let tree = fixture.volume.with_file_name("tree");
@@ -185,19 +202,19 @@ fn measure_small_files(kind: &str) -> Result<()> {
     let unchanged_cpu = fixture.unchanged_backup_cpu()?;
 
     File::create(fixture.volume.join("write"))?;
+    fixture.wait_for_ticks();
     let backup_time = timed(&mut fixture.cluster.volume_command(&["backup", "data"]))?;
     ensure!(
         fixture.last_backup()["isInconsistent"] != true,
         "the backup on {kind} is not of one instant"
     );
-    let ticks = std::fs::read_to_string(fixture.volume.join("ticks"))?;
-    let ticks: Vec<f64> = ticks.lines().filter_map(|line| line.parse().ok()).collect();
+    let ticks = fixture.wait_for_ticks();
     let pause = ticks.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max);
     report::print(&BenchmarkResult {
         name: &format!("Volume backup of many files on {kind}"),
         method: format!(
             "{files} empty files ({FILES_VARIABLE}). The pause is the longest gap in a log that the pod writes 50 times \
-             a second. The CPU time is the kubelet's and restic's in a minute with one scheduled backup. \
+             a second, so it includes waits for the disk. The CPU time is the kubelet's and restic's in a minute with one scheduled backup. \
              The other program is a second `restic backup` of the volume itself."
         ),
         values: vec![
