@@ -29,7 +29,7 @@ const ON_ERROR_ANNOTATION: &str = "backup.keelson.dev/on-error";
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(2);
 /// A hook holds one of the node's slots.
 const MAX_TIMEOUT: Duration = Duration::from_mins(30);
-/// The runtime's timeout for a script is this much longer, so that the kubelet still finds its shell.
+/// The runtime's timeout is this much longer, so that the kubelet still finds the command's session.
 const KILL_TIME: Duration = Duration::from_secs(10);
 const MAX_TIMEOUT_BYTES: usize = 32;
 const MAX_COMMAND_BYTES: usize = 16 << 10;
@@ -202,12 +202,9 @@ async fn run_in_pod(
     let Some(container) = running else { return Ok(()) };
     let cgroups = context.copier.cgroups();
     let cgroup = cgroups.directory("pids", &cgroups.container_path(&cgroups.pod_path(pod), &container.id));
-    let session = cgroup.and_then(|cgroup| HookSession::mark(cgroup, &mut command));
-    let limit = if session.is_some() {
-        timeout + KILL_TIME
-    } else {
-        timeout
-    };
+    let prepare = move || (cgroup.map(|cgroup| HookSession::prepare(cgroup, &mut command)), command);
+    let (session, command) = on_own_thread(prepare).await?;
+    let limit = timeout + session.as_ref().map_or(Duration::ZERO, |_| KILL_TIME);
     let mut exec = std::pin::pin!(volumes.runtime.exec(&container.id, &command, limit));
     let finished = tokio::time::timeout(timeout, &mut exec).await;
     let Ok(result) = finished else {
