@@ -1,4 +1,4 @@
-//! kube-scheduler, kube-controller-manager and kube-proxy as processes beside an API server.
+//! kube-scheduler and kube-controller-manager as processes beside an API server.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -35,7 +35,7 @@ impl DaemonProcess {
         let mut command = Command::new(server.implementation().program(name));
         command
             .args(flags)
-            .args((name != "kube-proxy").then_some("--leader-elect=false"))
+            .arg("--leader-elect=false")
             .args(["--bind-address=127.0.0.1", &format!("--secure-port={}", port.number())])
             .args([
                 certificates.kubeconfig_flag(name, server.address())?,
@@ -84,7 +84,7 @@ impl DaemonProcess {
     }
 
     /// How many pods a scheduler has bound.
-    pub async fn bound(&self) -> Result<usize> {
+    async fn bound(&self) -> Result<usize> {
         let (status, text) = self.metrics.call(BenchRequest::get("/metrics", "*/*")).await?;
         ensure!(status.is_success(), "{}/metrics: {status}", self.address);
         let text = String::from_utf8_lossy(&text);

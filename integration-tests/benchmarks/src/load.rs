@@ -64,8 +64,6 @@ pub struct LoadPlan {
 }
 
 pub struct LoadResult {
-    /// From the first request to the last response.
-    pub elapsed: Duration,
     /// The server's CPU time.
     pub cpu: Duration,
     /// Per-request latencies, sorted.
@@ -79,17 +77,6 @@ pub async fn drive(
     plan: LoadPlan,
     make: impl Fn(usize) -> BenchRequest + Sync,
 ) -> Result<LoadResult> {
-    paced(server, connection, plan, Duration::ZERO, make).await
-}
-
-/// Like [`drive`], with one request every `pace` if the server keeps up.
-pub async fn paced(
-    server: &ApiServerProcess,
-    connection: &ApiConnection,
-    plan: LoadPlan,
-    pace: Duration,
-    make: impl Fn(usize) -> BenchRequest + Sync,
-) -> Result<LoadResult> {
     let next = AtomicUsize::new(0);
     let before = server.cpu()?;
     let started = Instant::now();
@@ -99,10 +86,6 @@ pub async fn paced(
             let number = next.fetch_add(1, Ordering::Relaxed);
             if number >= plan.total {
                 break;
-            }
-            let due = started + pace * u32::try_from(number)?;
-            if due > Instant::now() {
-                tokio::time::sleep_until(due.into()).await;
             }
             let call = make(number);
             let sent = Instant::now();
@@ -117,15 +100,10 @@ pub async fn paced(
         Ok(latencies)
     };
     let mut latencies = process::all((0..plan.in_flight).map(|_| worker())).await?.concat();
-    let elapsed = started.elapsed();
     let cpu = server.cpu()?.saturating_sub(before);
     ensure!(!latencies.is_empty(), "not one request was made in {:?}", plan.limit);
     latencies.sort_unstable();
-    Ok(LoadResult {
-        elapsed,
-        cpu,
-        latencies,
-    })
+    Ok(LoadResult { cpu, latencies })
 }
 
 impl LoadResult {

@@ -19,7 +19,7 @@ use crate::process::{self, ChildProcess, all};
 use crate::report::{self, BenchmarkResult, Measurement};
 use crate::server::{Implementation, ServerFixture};
 use crate::workloads::{self, Controllers, REPLICAS};
-use crate::{millis, requests, scheduling};
+use crate::{millis, requests};
 
 const DEFAULT_NODES: usize = 5_000;
 const DEPLOYMENTS_PER_NAMESPACE: usize = 100;
@@ -148,7 +148,7 @@ fn start_kwok(fixture: &ServerFixture) -> Result<ChildProcess> {
 async fn add_nodes(connection: &ApiConnection, nodes: usize) -> Result<()> {
     let post = async |path, body| connection.succeed(BenchRequest::json(Method::POST, path, body)).await;
     for number in 0..nodes {
-        post("/api/v1/nodes", scheduling::node("node", number, "32")).await?;
+        post("/api/v1/nodes", requests::node(number)).await?;
         if number.is_multiple_of(DEPLOYMENTS_PER_NAMESPACE) {
             post(
                 "/api/v1/namespaces",

@@ -13,13 +13,10 @@ mod control;
 mod daemons;
 mod dns;
 mod endpoint_change;
-mod extensions;
 mod failover;
 mod gateway;
-mod heartbeats;
-mod idle;
 mod isolated;
-mod kubelets;
+mod large_store;
 mod load;
 mod load_test;
 mod members;
@@ -34,15 +31,12 @@ mod replacements;
 mod report;
 mod requests;
 mod restart;
-mod scale;
-mod scheduling;
 mod selection;
 mod server;
 mod service_client;
 mod volume_backup;
 mod volume_move;
 mod watchers;
-mod webhook;
 mod workloads;
 
 use std::process::ExitCode;
@@ -55,7 +49,6 @@ use tokio::runtime::Runtime;
 use connection::ApiConnection;
 use load::BenchRequest;
 use selection::Needs;
-use server::{Implementation, ServerFixture};
 
 /// The time limit for one benchmark.
 const BENCHMARK_TIME_LIMIT: Duration = Duration::from_secs(20);
@@ -95,41 +88,6 @@ fn run(arguments: &[&str]) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// The cost of thousands of idle nodes, on a separate server.
-async fn nodes() -> Result<()> {
-    let ServerFixture {
-        server,
-        connection,
-        certificates,
-        ..
-    } = &ServerFixture::start(Implementation::Keelson).await?;
-    heartbeats::measure(server, connection).await?;
-    kubelets::measure(server, connection, &certificates.admin()?).await?;
-    idle::measure(server, &certificates.admin()?).await
-}
-
-/// The cost of API extensions, on a separate server.
-async fn extensions() -> Result<()> {
-    let ServerFixture {
-        server,
-        connection,
-        certificates,
-        ..
-    } = &ServerFixture::start(Implementation::Keelson).await?;
-    extensions::measure(server, connection, certificates).await
-}
-
-/// Scheduling throughput, on a separate server.
-async fn scheduling() -> Result<()> {
-    let ServerFixture {
-        server,
-        connection,
-        certificates,
-        ..
-    } = &ServerFixture::start(Implementation::Keelson).await?;
-    scheduling::measure(server, connection, certificates).await
 }
 
 /// Creates the benchmark namespace and the service account that admission requires.

@@ -1,6 +1,6 @@
 //! The work that both implementations get, and what each part of it costs them.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use http::Method;
@@ -11,7 +11,7 @@ use crate::comparison::Cost;
 use crate::load::{APPLY, BenchRequest, JSON, LoadPlan, MERGE, PROTOBUF, STRATEGIC, drive};
 use crate::server::{Implementation, ServerFixture};
 use crate::workloads::{self, Controllers};
-use crate::{POD_COUNT, extensions, millis, process, requests, scale, scheduling, watchers};
+use crate::{BENCHMARK_TIME_LIMIT, POD_COUNT, millis, process, requests, watchers};
 
 pub const MAPS: &str = "/api/v1/namespaces/bench/configmaps";
 pub const PODS: &str = "/api/v1/namespaces/bench/pods";
@@ -92,7 +92,7 @@ impl Run {
         }
         self.change("pod", PODS, STRATEGIC, &pod).await?;
         self.requests("Patch a pod's status", OBJECTS, |i| {
-            BenchRequest::patch(STRATEGIC, &format!("{PODS}/o-{i}/status"), &scale::running(i))
+            BenchRequest::patch(STRATEGIC, &format!("{PODS}/o-{i}/status"), &requests::running_status(i))
         })
         .await
     }
@@ -106,7 +106,7 @@ impl Run {
         .await?;
         self.change("ConfigMap", MAPS, STRATEGIC, &map).await?;
 
-        extensions::create_crd(&self.fixture.connection, "widgets", &json!([])).await?;
+        self.define_widgets().await?;
         let spec = json!({"name": "shop", "replicas": 3, "limit": 10, "ports": [80, 443, 8080]});
         let widget = json!({"apiVersion": "bench.keelson.dev/v1", "kind": "widgets", "spec": spec});
         self.create("custom resource", WIDGETS, OBJECTS, &widget).await?;
@@ -134,6 +134,23 @@ impl Run {
         } = &self.fixture;
         let cpu = watchers::cpu_per_delivery(server, connection, &certificates.admin()?, 10, "app%3Dbench").await?;
         self.record("Send an event to one of 1,000 watchers", "µs", cpu * 1e6);
+        Ok(())
+    }
+
+    /// Returns once they are served.
+    async fn define_widgets(&self) -> Result<()> {
+        let connection = &self.fixture.connection;
+        let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+        let post = BenchRequest::json(Method::POST, path, requests::widget_definition());
+        connection.succeed(post).await?;
+        let started = Instant::now();
+        while let Err(error) = connection.get(WIDGETS).await {
+            ensure!(
+                started.elapsed() < BENCHMARK_TIME_LIMIT,
+                "widgets are not served: {error}"
+            );
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
         Ok(())
     }
 
@@ -175,7 +192,16 @@ impl Run {
     async fn deployments(&mut self) -> Result<()> {
         const NODES: usize = 200;
         let ServerFixture { server, connection, .. } = &self.fixture;
-        scheduling::create_nodes(server, connection, "node", NODES, "32").await?;
+        self.send(NODES, 64, |i| {
+            BenchRequest::json(Method::POST, "/api/v1/nodes", requests::node(i))
+        })
+        .await?;
+        // Admission taints every new node as not ready.
+        let untainted = json!({"spec": {"taints": null}});
+        self.send(NODES, 64, |i| {
+            BenchRequest::patch(MERGE, &format!("/api/v1/nodes/node-{i}"), &untainted)
+        })
+        .await?;
         let ready = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
         self.send(NODES, 64, |i| {
             BenchRequest::patch(MERGE, &format!("/api/v1/nodes/node-{i}/status"), &ready)

@@ -4,13 +4,11 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use integration_tests::program;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::PrivateKeyDer;
 
 use crate::connection::ClientCredentials;
 
@@ -85,24 +83,5 @@ impl BenchPki {
     /// A file of the control-plane node.
     pub fn node_file(&self, file: &str) -> PathBuf {
         self.directory.join(&self.node).join(file)
-    }
-
-    /// The CA certificate as PEM.
-    pub fn ca_pem(&self) -> Result<Vec<u8>> {
-        fs::read(self.directory.join("ca.crt")).context("read the CA certificate")
-    }
-
-    /// A TLS configuration for serving on loopback.
-    pub fn server(&self) -> Result<rustls::ServerConfig> {
-        let own = |file: &str| self.directory.join(&self.node).join(file);
-        let certificate = CertificateDer::from_pem_file(own("kube-apiserver.crt")).context("read a certificate")?;
-        let key = PrivateKeyDer::from_pem_file(own("kube-apiserver.key")).context("read a key")?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut config = rustls::ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(vec![certificate], key)?;
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(config)
     }
 }

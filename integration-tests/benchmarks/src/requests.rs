@@ -31,17 +31,6 @@ pub fn lease(name: &str) -> Bytes {
     }))
 }
 
-/// A kubelet's event about a pod.
-pub fn event(number: usize) -> Bytes {
-    let time = "2026-01-01T00:00:00Z";
-    bytes(&json!({
-        "apiVersion": "v1", "kind": "Event", "metadata": {"name": format!("web-{number}.17f0c0ffee")},
-        "involvedObject": {"apiVersion": "v1", "kind": "Pod", "namespace": "bench", "name": format!("web-{number}"), "fieldPath": "spec.containers{web}"},
-        "reason": "Pulled", "message": "Container image \"registry.example.com/shop/web:1.4.2\" already present on machine",
-        "type": "Normal", "count": 1, "firstTimestamp": time, "lastTimestamp": time, "source": {"component": "kubelet", "host": "node-1"},
-    }))
-}
-
 /// The `number`th renewal of a lease.
 pub fn renewal(number: usize) -> Bytes {
     bytes(
@@ -77,4 +66,58 @@ pub fn pod(name: &str, gated: bool) -> Bytes {
         pod["spec"]["schedulingGates"] = json!([{"name": "bench.keelson.dev/never"}]);
     }
     bytes(&pod)
+}
+
+/// The status that a kubelet reports for the `number`th pod.
+pub fn running_status(number: usize) -> Value {
+    let (time, ip) = (
+        "2026-01-01T00:00:00Z",
+        format!("10.1.{}.{}", number / 250, number % 250 + 1),
+    );
+    let conditions = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"]
+        .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": time}));
+    let containers = ["web", "cache"].map(|name| {
+        let image = format!("registry.example.com/shop/{name}");
+        json!({
+            "name": name, "ready": true, "started": true, "restartCount": 0, "state": {"running": {"startedAt": time}},
+            "image": format!("{image}:1.4.2"), "imageID": format!("{image}@sha256:{:064x}", 1), "containerID": format!("containerd://{number:064x}"),
+            "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "128Mi"}},
+        })
+    });
+    json!({"status": {"phase": "Running", "startTime": time, "podIP": ip, "podIPs": [{"ip": ip}], "conditions": conditions, "containerStatuses": containers}})
+}
+
+pub fn node(number: usize) -> Bytes {
+    let name = format!("node-{number}");
+    let node = json!({
+        "apiVersion": "v1", "kind": "Node",
+        "metadata": {"name": name, "labels": {
+            "kubernetes.io/hostname": name, "kubernetes.io/os": "linux",
+            "topology.kubernetes.io/zone": format!("zone-{}", number % 10), "pool": "node",
+        }},
+        "status": {"capacity": {"cpu": "32", "memory": "128Gi", "pods": "110"}},
+    });
+    bytes(&node)
+}
+
+/// The CustomResourceDefinition of `widgets`.
+pub fn widget_definition() -> Bytes {
+    bytes(&json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "widgets.bench.keelson.dev"},
+        "spec": {
+            "group": "bench.keelson.dev", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "widgets"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {
+                "type": "object", "properties": {"spec": {
+                    "type": "object",
+                    "properties": {
+                        "name": {"type": "string", "maxLength": 63},
+                        "replicas": {"type": "integer"},
+                        "limit": {"type": "integer"},
+                        "ports": {"type": "array", "maxItems": 16, "items": {"type": "integer"}},
+                    },
+                }},
+            }}}],
+        },
+    }))
 }

@@ -5,8 +5,8 @@ use tokio::runtime::Runtime;
 
 use crate::server::Implementation::{Keelson, Upstream};
 use crate::{
-    baseline, comparison, daemons, dns, endpoint_change, failover, gateway, load_test, members, node_cost, pod_startup,
-    restart, scale, volume_backup, volume_move,
+    baseline, comparison, daemons, dns, endpoint_change, failover, gateway, large_store, load_test, members, node_cost,
+    pod_startup, restart, volume_backup, volume_move,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -25,20 +25,14 @@ const BY_DEFAULT: &[Benchmark] = &[
     ("one-member", Needs::Namespace, |runtime| runtime.block_on(members::run(1))),
     ("three-members", Needs::Namespace, |runtime| runtime.block_on(members::run(3))),
     ("restart", Needs::Namespace, |runtime| runtime.block_on(restart::run())),
-    ("nodes", Needs::Nothing, |runtime| runtime.block_on(crate::nodes())),
-    ("extensions", Needs::Nothing, |runtime| runtime.block_on(crate::extensions())),
-    ("scheduling", Needs::Nothing, |runtime| runtime.block_on(crate::scheduling())),
-    ("large-cluster", Needs::Namespace, |runtime| runtime.block_on(scale::cluster())),
-    ("large-store", Needs::Nothing, |runtime| runtime.block_on(scale::store())),
+    ("large-store", Needs::Nothing, |runtime| runtime.block_on(large_store::run())),
     ("daemons", Needs::Nothing, daemons::measure),
     ("pods", Needs::Root, |runtime| runtime.block_on(pod_startup::run())),
     ("node-cost", Needs::Root, |runtime| runtime.block_on(node_cost::run())),
     ("dns", Needs::Root, |runtime| runtime.block_on(dns::run())),
     ("endpoint-change", Needs::Root, |runtime| runtime.block_on(endpoint_change::run())),
-    ("gateway", Needs::Namespace, |runtime| gateway::measure(runtime, "gateway")),
-    ("gateway-transfers", Needs::Namespace, |runtime| gateway::measure(runtime, "gateway-transfers")),
-    ("gateway-idle", Needs::Namespace, |runtime| gateway::measure(runtime, "gateway-idle")),
-    ("gateway-routes", Needs::Namespace, |runtime| gateway::measure(runtime, "gateway-routes")),
+    ("gateway", Needs::Namespace, |runtime| runtime.block_on(gateway::measure(gateway::requests))),
+    ("gateway-transfers", Needs::Namespace, |runtime| runtime.block_on(gateway::measure(gateway::transfers))),
 ];
 /// These need a second build, much disk space or much time, or repeat a part of another.
 #[rustfmt::skip]

@@ -1,8 +1,8 @@
-//! keelson-gateway compared with nginx and Traefik: the same clients and backend, one proxy at a time.
+//! keelson-gateway compared with nginx: the same clients and backend, one proxy at a time.
 //!
 //! Everything runs in its own network namespace, with loopback and one more address, since endpoints may not be in
 //! 127.0.0.0/8. CPU is the user and system time of the proxy's processes, which stays comparable on a busy machine. See
-//! [`proxies::find`] for where the other proxies come from.
+//! [`proxies::find`] for where nginx comes from.
 
 mod objects;
 mod proxies;
@@ -12,7 +12,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use tokio::runtime::Runtime;
 
 use crate::connection::ApiConnection;
 use crate::load::BenchRequest;
@@ -24,8 +23,9 @@ use proxies::{ProxyProcess, find};
 use traffic::{ClientProtocol, DOWNLOAD_BYTES, HOST, Http1Client, PAGE_BYTES, TrafficPlan, send_requests};
 
 const BACKEND_ADDRESS: &str = "192.0.2.1:8000";
-/// The HTTP and HTTPS ports of keelson-gateway, nginx and Traefik.
-const PORTS: [(u16, u16); 3] = [(8080, 8443), (8081, 8444), (8082, 8445)];
+/// For HTTP and HTTPS.
+const KEELSON_PORTS: (u16, u16) = (8080, 8443);
+const NGINX_PORTS: (u16, u16) = (8081, 8444);
 
 /// The proxies take turns, so that background load affects them equally.
 const TURNS: usize = 24;
@@ -34,66 +34,40 @@ const WARMUP_REQUESTS: usize = 2_000;
 /// Requests per second while latency is measured.
 const RATE: u32 = 2_000;
 const HANDSHAKES_PER_TURN: usize = 320;
-const IDLE: usize = 10_000;
 const CONCURRENT_CONNECTS: usize = 32;
-const ROUTES: usize = 5_000;
-const CERTIFICATES: usize = 1_000;
-/// The number of route changes that are timed.
-const CHANGES: usize = 20;
 
-pub fn measure(runtime: &Runtime, figure: &str) -> Result<()> {
-    runtime.block_on(async {
-        let directory = tempfile::Builder::new().prefix("keelson-bench-").tempdir()?;
-        let certificates = BenchPki::make(&directory.path().join("pki"))?;
-        let credentials = certificates.admin()?;
-        let (server, _) = ApiServerProcess::start(&certificates, &credentials, &directory.path().join("data")).await?;
-        let connection = ApiConnection::open(server.address(), &credentials).await?;
-        let service: SocketAddr = BACKEND_ADDRESS.parse()?;
-        traffic::serve(service).await?;
-        objects::shop(&connection, &certificates, service, PORTS[0]).await?;
+/// Starts the proxies and gives them to `benchmark`.
+pub async fn measure(benchmark: impl AsyncFnOnce(&[ProxyProcess]) -> Result<()>) -> Result<()> {
+    let directory = tempfile::Builder::new().prefix("keelson-bench-").tempdir()?;
+    let certificates = BenchPki::make(&directory.path().join("pki"))?;
+    let credentials = certificates.admin()?;
+    let (server, _) = ApiServerProcess::start(&certificates, &credentials, &directory.path().join("data")).await?;
+    let connection = ApiConnection::open(server.address(), &credentials).await?;
+    let service: SocketAddr = BACKEND_ADDRESS.parse()?;
+    traffic::serve(service).await?;
+    objects::shop(&connection, &certificates, service, KEELSON_PORTS).await?;
 
-        let mut proxies = vec![ProxyProcess::keelson(&server, &certificates, service, PORTS[0])?];
-        if figure == "gateway-routes" {
-            proxies[0].ready().await?;
-            return many_routes(&proxies[0], &connection, &certificates).await;
+    let mut proxies = vec![ProxyProcess::keelson(&server, &certificates, service, KEELSON_PORTS)?];
+    match find("nginx") {
+        Some(program) => {
+            let nginx = ProxyProcess::nginx(&program, directory.path(), &certificates, service, NGINX_PORTS)?;
+            proxies.push(nginx);
         }
-        for (name, start, ports) in [
-            ("nginx", ProxyProcess::nginx as fn(&_, &_, &_, _, _) -> _, PORTS[1]),
-            ("traefik", ProxyProcess::traefik, PORTS[2]),
-        ] {
-            match find(name) {
-                Some(program) => proxies.push(start(&program, directory.path(), &certificates, service, ports)?),
-                None => report::remark(&format!(
-                    "{name} was not found and is left out of the comparison; set KEELSON_BENCH_RIVALS"
-                )),
-            }
-        }
-        for proxy in &mut proxies {
-            proxy.ready().await?;
-        }
-        match figure {
-            "gateway-idle" => idle(&proxies).await,
-            "gateway-transfers" => transfers(&proxies).await,
-            _ => requests(&proxies).await,
-        }
-    })
+        None => report::remark("nginx was not found and is left out of the comparison; set KEELSON_BENCH_RIVALS"),
+    }
+    for proxy in &mut proxies {
+        proxy.ready().await?;
+    }
+    benchmark(&proxies).await
 }
 
-/// Prints keelson-gateway's result beside that of each other proxy.
+/// Prints keelson-gateway's result beside that of nginx.
 fn print(name: &str, method: String, unit: &str, found: &[f64]) {
-    let own = found.first().copied().unwrap_or_default();
-    let mut values: Vec<Measurement> = ["nginx", "Traefik"]
-        .into_iter()
-        .zip(&found[1..])
-        .map(|(name, other)| Measurement::new(format!("{unit}; {name}"), own, Some(*other)))
-        .collect();
-    if values.is_empty() {
-        values.push(Measurement::new(unit, own, None));
-    }
+    let values = vec![Measurement::new(unit, found[0], found.get(1).copied())];
     report::print(&BenchmarkResult { name, method, values });
 }
 
-async fn requests(proxies: &[ProxyProcess]) -> Result<()> {
+pub async fn requests(proxies: &[ProxyProcess]) -> Result<()> {
     for (name, speaks, users) in [
         ("a request over HTTP/1.1", ClientProtocol::Http, (32, 1)),
         ("a request over TLS", ClientProtocol::Https, (32, 1)),
@@ -132,7 +106,7 @@ async fn requests(proxies: &[ProxyProcess]) -> Result<()> {
     Ok(())
 }
 
-async fn transfers(proxies: &[ProxyProcess]) -> Result<()> {
+pub async fn transfers(proxies: &[ProxyProcess]) -> Result<()> {
     for (name, speaks) in [
         ("a large download", ClientProtocol::Http),
         ("a large download over TLS", ClientProtocol::Https),
@@ -190,76 +164,6 @@ async fn in_turns(proxies: &[ProxyProcess], load: TrafficPlan) -> Result<Vec<Vec
     }
     all.iter_mut().for_each(|times| times.sort_unstable());
     Ok(all)
-}
-
-async fn idle(proxies: &[ProxyProcess]) -> Result<()> {
-    for (name, speaks) in [("plain", ClientProtocol::Http), ("over TLS", ClientProtocol::Https)] {
-        let mut found = Vec::new();
-        for proxy in proxies {
-            let open = async || -> Result<Vec<Http1Client>> {
-                let mut open = Vec::new();
-                for _ in 0..IDLE.div_ceil(CONCURRENT_CONNECTS) {
-                    let mut user = Http1Client::connect(proxy.address(speaks), speaks).await?;
-                    // One request, so that the connection's buffers are allocated.
-                    ensure!(user.get(HOST, "/").await?, "expected a page");
-                    open.push(user);
-                }
-                Ok(open)
-            };
-            let open: Vec<_> = all((0..CONCURRENT_CONNECTS).map(|_| open())).await?;
-            found.push(proxy.resident()? as f64 / 1e6);
-            drop(open);
-        }
-        let method = format!("VmRSS of the proxy with {IDLE} connections that wait after one request each");
-        print(&format!("idle connections, {name}"), method, "MB", &found);
-    }
-    Ok(())
-}
-
-/// keelson-gateway with many routes, and the time until a route change takes effect.
-async fn many_routes(proxy: &ProxyProcess, connection: &ApiConnection, certificates: &BenchPki) -> Result<()> {
-    objects::fill(connection, certificates, ROUTES, CERTIFICATES).await?;
-    let mut user = Http1Client::connect(proxy.address(ClientProtocol::Http), ClientProtocol::Http).await?;
-    let host = objects::host(ROUTES - 1);
-    let arrives = async |user: &mut Http1Client, path: &str, started: Instant| -> Result<Duration> {
-        // At first the route matches every path, so a successful response alone does not show that it changed.
-        while !user.get(&host, path).await? || path == "/0" && user.get(&host, "/").await? {
-            ensure!(
-                started.elapsed() < crate::BENCHMARK_TIME_LIMIT,
-                "the route to {path} did not take effect"
-            );
-        }
-        Ok(started.elapsed())
-    };
-    arrives(&mut user, "/", Instant::now()).await?;
-    let (mut times, mut before) = (Vec::new(), proxy.cpu()?);
-    for number in 0..=CHANGES {
-        let (path, started) = (format!("/{number}"), Instant::now());
-        let (status, _) = connection.call(objects::change_route_path(ROUTES - 1, &path)).await?;
-        ensure!(status.is_success(), "PATCH of a route: {status}");
-        times.push(arrives(&mut user, &path, started).await?);
-        if number == 0 {
-            // The first change may have waited for the last of the routes.
-            times.clear();
-            before = proxy.cpu()?;
-        }
-    }
-    let cpu = proxy.cpu()? - before;
-    times.sort_unstable();
-    let millis = |time: Duration| time.as_secs_f64() * 1e3;
-    report::print(&BenchmarkResult {
-        name: "many routes",
-        method: format!(
-            "{ROUTES} HTTPRoutes, and {CERTIFICATES} Secrets that as many Ingresses name; from the PATCH of a route's path until a page is there, of {CHANGES}"
-        ),
-        values: vec![
-            Measurement::new("route change, median, ms", millis(times[CHANGES / 2]), None),
-            Measurement::new("the slowest, ms", millis(times[CHANGES - 1]), None),
-            Measurement::new("CPU of a change, ms", millis(cpu) / CHANGES as f64, None),
-            Measurement::new("memory, MB", proxy.resident()? as f64 / 1e6, None),
-        ],
-    });
-    Ok(())
 }
 
 async fn create(connection: &ApiConnection, path: &str, body: serde_json::Value) -> Result<()> {

@@ -1,22 +1,18 @@
-//! The gateway benchmark's objects: one application, and many more routes.
+//! The gateway benchmark's objects: one application.
 
 use std::net::SocketAddr;
 
 use anyhow::Result;
 use base64::Engine;
-use http::Method;
 use serde_json::{Value as Json, json};
 
 use super::create;
 use super::traffic::HOST;
 use crate::connection::ApiConnection;
-use crate::load::BenchRequest;
 use crate::pki::BenchPki;
-use crate::process::all;
 
 const ROUTES: &str = "/apis/gateway.networking.k8s.io/v1/namespaces/default/httproutes";
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
-const CONCURRENT_CREATES: usize = 32;
 
 fn secret(name: &str, certificates: &BenchPki) -> Result<Json> {
     let file = |file: &str| -> Result<String> {
@@ -64,43 +60,4 @@ pub async fn shop(
     let gateways = "/apis/gateway.networking.k8s.io/v1/namespaces/default/gateways";
     create(connection, gateways, gateway).await?;
     create(connection, ROUTES, route("shop", HOST, "/")).await
-}
-
-pub fn host(number: usize) -> String {
-    format!("shop-{number}.test")
-}
-
-/// Creates `routes` routes with one host each, and `secrets` Ingresses with one certificate each.
-pub async fn fill(connection: &ApiConnection, certificates: &BenchPki, routes: usize, secrets: usize) -> Result<()> {
-    let some = async |worker: usize| -> Result<()> {
-        for number in (worker..secrets).step_by(CONCURRENT_CREATES) {
-            let name = format!("shop-{number}");
-            create(connection, SECRETS, secret(&name, certificates)?).await?;
-            let host = format!("own-{number}.test");
-            let service = json!({"service": {"name": "web", "port": {"number": 80}}});
-            let ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": name},
-                "spec": {"ingressClassName": "keelson", "tls": [{"hosts": [host], "secretName": name}],
-                    "rules": [{"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": service}]}}]}});
-            create(
-                connection,
-                "/apis/networking.k8s.io/v1/namespaces/default/ingresses",
-                ingress,
-            )
-            .await?;
-        }
-        for number in (worker..routes).step_by(CONCURRENT_CREATES) {
-            create(connection, ROUTES, route(&format!("shop-{number}"), &host(number), "/")).await?;
-        }
-        Ok(())
-    };
-    all((0..CONCURRENT_CREATES).map(some)).await.map(drop)
-}
-
-pub fn change_route_path(number: usize, path: &str) -> BenchRequest {
-    let name = format!("shop-{number}");
-    let spec = route(&name, &host(number), path)["spec"].take();
-    let body = json!({"spec": spec}).to_string().into();
-    let mut call = BenchRequest::json(Method::PATCH, &format!("{ROUTES}/{name}"), body);
-    call.content_type = "application/merge-patch+json";
-    call
 }

@@ -1,5 +1,5 @@
-//! keelson-gateway, nginx and Traefik as processes, each configured to route the same host to the same backend, over
-//! plain HTTP and TLS.
+//! keelson-gateway and nginx as processes, each configured to route the same host to the same backend, over plain HTTP
+//! and TLS.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -92,45 +92,6 @@ impl ProxyProcess {
         Self::start(command, ports)
     }
 
-    /// Starts Traefik with the file provider.
-    pub fn traefik(
-        program: &Path,
-        directory: &Path,
-        certificates: &BenchPki,
-        service: SocketAddr,
-        ports: (u16, u16),
-    ) -> Result<Self> {
-        let (certificate, key) = (
-            certificates.node_file("kube-apiserver.crt"),
-            certificates.node_file("kube-apiserver.key"),
-        );
-        let rule = format!("Host(`{HOST}`)");
-        let routes = serde_json::json!({
-            "http": {
-                "routers": {
-                    "plain": {"rule": rule, "service": "web", "entryPoints": ["web"]},
-                    "secure": {"rule": rule, "service": "web", "entryPoints": ["websecure"], "tls": {}},
-                },
-                "services": {"web": {"loadBalancer": {"servers": [{"url": format!("http://{service}")}]}}},
-            },
-            "tls": {"stores": {"default": {"defaultCertificate": {"certFile": certificate, "keyFile": key}}}},
-        });
-        // JSON is valid YAML.
-        let file = directory.join("traefik.yaml");
-        std::fs::write(&file, routes.to_string())?;
-        let mut command = Command::new(program);
-        command
-            .arg(format!("--entryPoints.web.address=127.0.0.1:{}", ports.0))
-            .arg(format!("--entryPoints.websecure.address=127.0.0.1:{}", ports.1))
-            .arg(format!("--providers.file.filename={}", file.display()))
-            .args([
-                "--global.checkNewVersion=false",
-                "--global.sendAnonymousUsage=false",
-                "--log.level=ERROR",
-            ]);
-        Self::start(command, ports)
-    }
-
     fn start(mut command: Command, ports: (u16, u16)) -> Result<Self> {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let child = child.spawn().with_context(|| format!("start {command:?}"))?;
@@ -180,11 +141,6 @@ impl ProxyProcess {
     /// Total CPU time so far.
     pub fn cpu(&self) -> Result<Duration> {
         self.pids()?.into_iter().map(process::cpu).sum()
-    }
-
-    /// Total resident memory in bytes. Shared pages count once per process.
-    pub fn resident(&self) -> Result<u64> {
-        self.pids()?.into_iter().map(process::resident).sum()
     }
 }
 
