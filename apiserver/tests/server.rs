@@ -5,7 +5,7 @@ mod cases;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use daemon::Shutdown;
@@ -20,6 +20,7 @@ use proto::cluster::{BindRequest, Binding, GetRequest, ListRequest, Resource, Wa
 use raft::tls_channels;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
+use testing::Wait;
 
 /// A CA and its certificates in a directory.
 struct TestPki<'a> {
@@ -198,10 +199,9 @@ impl TestApiServer {
 impl TestClient {
     async fn ready(&self) {
         // Three servers of a debug build can take over a minute on a busy machine.
-        let timeout = Instant::now() + Duration::from_secs(180);
+        let wait = Wait::at_most(Duration::from_secs(180)).every(Duration::from_millis(20));
         while self.call(Method::GET, "/readyz", "", Value::Null).await.0 != StatusCode::OK {
-            assert!(Instant::now() < timeout, "the server does not become ready");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.pause("the server does not become ready").await;
         }
     }
 

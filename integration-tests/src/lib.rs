@@ -1,4 +1,4 @@
-//! Shared by the end-to-end tests and benchmarks: local clusters, kubectl and polling.
+//! Shared by the end-to-end tests and benchmarks: local clusters and kubectl.
 //!
 //! Everything runs as real processes, started as an operator would start them; nothing reaches into a daemon.
 
@@ -9,12 +9,10 @@ mod kubectl;
 pub mod manual;
 mod network;
 pub mod upstream;
-mod wait;
 
 pub use cgroup::MemoryLimit;
 pub use cluster::{Cluster, is_built};
 pub use control_plane::ControlPlane;
 pub use kubectl::{Kubectl, KubectlOutput};
 pub use network::{isolate_network, within};
-pub use testing::program;
-pub use wait::{eventually, poll};
+pub use testing::{eventually, poll, program};

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::http::{Method, StatusCode};
 use serde_json::{Value, json};
+use testing::Wait;
 
 use crate::{TestApiServer, TestClient};
 
@@ -146,10 +147,9 @@ async fn last_cluster_ips_are_allocated_once() {
     let (_, before) = admin.get(&address).await;
     assert_eq!(before["spec"]["parentRef"]["name"], "again");
     admin.call(Method::DELETE, &address, "", Value::Null).await;
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
     while admin.get(&address).await.0 != StatusCode::OK {
-        assert!(Instant::now() < timeout, "the address does not come back");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause("the address does not come back").await;
     }
     let taken = service(
         "taken",

@@ -1,11 +1,12 @@
 //! Aggregated API servers: availability, proxying, discovery.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
+use testing::Wait;
 
 use super::tls_server::{self, CannedResponse, ReceivedRequest};
 use crate::{TestApiServer, TestClient};
@@ -55,14 +56,13 @@ fn extension(request: ReceivedRequest) -> CannedResponse {
 
 /// Polls until `wanted` holds.
 pub async fn eventually(admin: &TestClient, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(50));
     loop {
         let (_, found) = admin.get(path).await;
         if wanted(&found) {
             return found;
         }
-        assert!(Instant::now() < timeout, "{path}: {found}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        wait.pause(&format!("{path}: {found}")).await;
     }
 }
 
@@ -255,10 +255,9 @@ async fn metrics_of_deleted_apis_are_removed() {
 
     let (server, admin) = TestApiServer::start().await;
     let wait_for_series = async |text: &str, expected: bool| {
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(250));
         while super::policies::metrics(&admin).await.contains(text) != expected {
-            assert!(Instant::now() < deadline, "a series with {text} exists: {}", !expected);
-            tokio::time::sleep(Duration::from_millis(250)).await;
+            wait.pause(&format!("a series with {text} exists: {}", !expected)).await;
         }
     };
     let spec = json!({"group": "ext.test.io", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 10,

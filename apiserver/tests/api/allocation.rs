@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::http::{Method, StatusCode};
 use serde_json::{Value, json};
+use testing::Wait;
 
 use crate::{TestApiServer, TestClient};
 
@@ -149,11 +150,10 @@ async fn servers_never_allocate_duplicates() {
     clients[1].call(Method::DELETE, &own, "", Value::Null).await;
     let address = format!("{ADDRESSES}/{}", answers[0].1["spec"]["clusterIP"].as_str().unwrap());
     clients[2].call(Method::DELETE, &address, "", Value::Null).await;
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
     for path in [&address, &own] {
         while clients[1].get(path).await.0 != StatusCode::OK {
-            assert!(Instant::now() < timeout, "{path} does not come back");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.pause(&format!("{path} does not come back")).await;
         }
     }
     assert_eq!(clients[0].get(&address).await.1["spec"]["parentRef"]["name"], "s0");

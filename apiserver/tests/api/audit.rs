@@ -1,12 +1,13 @@
 //! The audit log of a running server.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::http::{Method, StatusCode};
 use kube_apiserver::config::ServerSettings;
 use proto::cluster::{BindRequest, Binding, GetRequest, Resource};
 use serde_json::{Value, json};
+use testing::Wait;
 
 use super::http::{get_with_token, send};
 use crate::{MAPS, TestApiServer, map};
@@ -165,10 +166,9 @@ async fn audit_events_match_upstream() {
             .filter(|e| e["verb"] == "watch" && e["stage"] == wanted && e["objectRef"]["resource"] == "configmaps")
             .count()
     };
-    let timeout = Instant::now() + Duration::from_secs(20);
+    let wait = Wait::at_most(Duration::from_secs(20)).every(Duration::from_millis(20));
     while (stages("ResponseStarted"), stages("ResponseComplete")) != (1, 1) {
-        assert!(Instant::now() < timeout, "the watch does not end in the log");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause("the watch does not end in the log").await;
     }
 
     // The same applies over gRPC.
@@ -239,11 +239,10 @@ async fn events_reach_a_webhook_in_batches() {
     })
     .await;
     admin.create(MAPS, map("m")).await;
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
     let created = |e: &Value| e["verb"] == "create" && e["objectRef"]["name"] == "m";
     while !received.lock().unwrap().iter().any(created) {
-        assert!(Instant::now() < timeout, "the webhook hears nothing");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause("the webhook hears nothing").await;
     }
     server.stop().await;
 }

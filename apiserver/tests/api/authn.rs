@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::http::{Method, StatusCode};
 use access::authn::jwt::{JwtSigner, PublicKey};
@@ -11,6 +11,7 @@ use proto::cluster::{CreateRequest, Resource};
 use rcgen::{CertificateParams, DnType, KeyPair, date_time_ymd};
 use serde_json::{Value, json};
 
+use super::authz::eventually;
 use super::http::send;
 use super::remote::FakeHttpsServer;
 use crate::{TestApiServer, TestPki};
@@ -92,14 +93,6 @@ async fn name(server: &TestApiServer, token: &str) -> String {
         .as_str()
         .unwrap_or_default()
         .to_owned()
-}
-
-async fn eventually(what: &str, mut check: impl AsyncFnMut() -> bool) {
-    let timeout = Instant::now() + Duration::from_secs(30);
-    while !check().await {
-        assert!(Instant::now() < timeout, "{what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 fn now() -> u64 {

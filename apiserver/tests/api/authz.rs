@@ -2,10 +2,11 @@
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::http::{Method, StatusCode};
 use serde_json::{Value, json};
+use testing::Wait;
 
 use super::http::send;
 use super::remote::FakeHttpsServer;
@@ -14,10 +15,9 @@ use crate::{MAPS, TestApiServer, TestClient, TestPki};
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 pub(super) async fn eventually(what: &str, mut check: impl AsyncFnMut() -> bool) {
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(50));
     while !check().await {
-        assert!(Instant::now() < timeout, "{what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        wait.pause(what).await;
     }
 }
 
@@ -267,10 +267,9 @@ async fn administrators_lose_access_when_binding_is_deleted() {
     assert_eq!(ask_as(&server, jane, Method::GET, secrets).await.0, StatusCode::OK);
     let binding = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/keelson:administrators";
     assert_eq!(ask_as(&server, jane, Method::DELETE, binding).await.0, StatusCode::OK);
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
     while ask_as(&server, jane, Method::GET, secrets).await.0 != StatusCode::FORBIDDEN {
-        assert!(Instant::now() < timeout, "who lost the rights still has them");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause("who lost the rights still has them").await;
     }
     server.stop().await;
 }

@@ -1,11 +1,12 @@
 //! The lifecycle of a CRD and its custom resources.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde_json::{Value, json};
+use testing::Wait;
 
 use crate::{TestApiServer, TestClient};
 
@@ -49,14 +50,13 @@ pub(super) fn foo(name: &str, spec: Value) -> Value {
 
 /// Polls until `wanted` holds.
 pub(super) async fn until(admin: &TestClient, path: &str, wanted: impl Fn(StatusCode, &Value) -> bool) -> Value {
-    let timeout = Instant::now() + Duration::from_secs(20);
+    let wait = Wait::at_most(Duration::from_secs(20)).every(Duration::from_millis(10));
     loop {
         let (code, body) = admin.get(path).await;
         if wanted(code, &body) {
             return body;
         }
-        assert!(Instant::now() < timeout, "{path} stays {code} {body}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        wait.pause(&format!("{path} stays {code} {body}")).await;
     }
 }
 
@@ -743,7 +743,7 @@ async fn crds_propagate_to_all_servers() {
     }
     let next = format!("{CRDS}/foos{}.a.example", (winner + 1) % 3);
     let other = format!("{CRDS}/foos{}.a.example", (winner + 2) % 3);
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
     loop {
         let (_, one) = clients[1].get(&next).await;
         let (_, two) = clients[2].get(&other).await;
@@ -755,8 +755,7 @@ async fn crds_propagate_to_all_servers() {
         if count == 1 {
             break;
         }
-        assert!(Instant::now() < timeout, "nobody gets the name");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause("nobody gets the name").await;
     }
     for server in servers {
         server.stop().await;

@@ -8,6 +8,7 @@ use daemon::tls::ClientTls;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
+use testing::Wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::http::send;
@@ -19,7 +20,7 @@ const LEVELS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigu
 #[tokio::test(flavor = "multi_thread")]
 async fn default_objects_exist_and_appear_in_response_headers() {
     let (server, admin) = TestApiServer::start().await;
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
     // They are created in the background, right after the server becomes ready.
     loop {
         let (_, schemas) = admin.get(SCHEMAS).await;
@@ -32,8 +33,7 @@ async fn default_objects_exist_and_appear_in_response_headers() {
             assert_eq!(levels["items"].as_array().unwrap().len(), 8);
             break;
         }
-        assert!(Instant::now() < timeout, "{schemas}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause(&schemas.to_string()).await;
     }
     let uid = |object: Value| object["metadata"]["uid"].as_str().unwrap().to_owned();
     let (_, schema) = admin.get(&format!("{SCHEMAS}/exempt")).await;
@@ -57,8 +57,7 @@ async fn default_objects_exist_and_appear_in_response_headers() {
                 assert_eq!(header("x-kubernetes-pf-prioritylevel-uid").as_ref(), Some(&level));
                 break;
             }
-            assert!(Instant::now() < timeout, "{:?}", response.headers());
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.pause(&format!("{:?}", response.headers())).await;
         }
     }
     let metrics = admin.send(Method::GET, "/metrics", "", Value::Null).await;
@@ -82,7 +81,7 @@ async fn schema_without_priority_level_is_reported_dangling() {
         "spec": {"priorityLevelConfiguration": {"name": "nowhere"}, "matchingPrecedence": 500, "rules": []}});
     let (code, created) = admin.create(SCHEMAS, schema).await;
     assert_eq!(code, StatusCode::CREATED, "{created}");
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
     loop {
         let (_, schema) = admin.get(&format!("{SCHEMAS}/lost")).await;
         let condition = &schema["status"]["conditions"][0];
@@ -93,8 +92,7 @@ async fn schema_without_priority_level_is_reported_dangling() {
             );
             break;
         }
-        assert!(Instant::now() < timeout, "{schema}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause(&schema.to_string()).await;
     }
     // A deleted default is recreated.
     assert_eq!(
@@ -105,8 +103,7 @@ async fn schema_without_priority_level_is_reported_dangling() {
         StatusCode::OK
     );
     while admin.get(&format!("{LEVELS}/catch-all")).await.0 != StatusCode::OK {
-        assert!(Instant::now() < timeout);
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause("catch-all does not come back").await;
     }
     server.stop().await;
 }

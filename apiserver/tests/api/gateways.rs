@@ -1,11 +1,12 @@
 //! The permissions of keelson-gateway, and a cluster's default objects for gateways.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::http::{Method, StatusCode};
 use proto::cluster::{GetRequest, ListRequest, WatchRequest};
 use serde_json::{Value, json};
+use testing::Wait;
 
 use super::backup;
 use crate::{TestApiServer, TestClient, TestPki, resource};
@@ -16,14 +17,13 @@ pub(super) const GATEWAY_CLASS: &str = "/apis/gateway.networking.k8s.io/v1/gatew
 const INGRESS_CLASSES: &str = "/apis/networking.k8s.io/v1/ingressclasses";
 
 pub(super) async fn eventually(client: &TestClient, path: &str) -> Value {
-    let timeout = Instant::now() + Duration::from_secs(60);
+    let wait = Wait::at_most(Duration::from_secs(60)).every(Duration::from_millis(20));
     loop {
         let (code, body) = client.get(path).await;
         if code == StatusCode::OK {
             return body;
         }
-        assert!(Instant::now() < timeout, "{path}: {body}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause(&format!("{path}: {body}")).await;
     }
 }
 

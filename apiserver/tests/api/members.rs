@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use kube_apiserver::config::{Config, ServerSettings};
 use rcgen::KeyPair;
 use serde_json::{Value, json};
-use testing::ReservedPort;
+use testing::{ReservedPort, Wait};
 
 use crate::{MAPS, TestClient, TestPki, map};
 
@@ -98,10 +98,9 @@ impl ServerCluster {
     async fn ready(&self, index: usize) {
         let client = self.client(index);
         // Three servers run in one process, on a host that may be busy.
-        let timeout = Instant::now() + Duration::from_secs(180);
+        let wait = Wait::at_most(Duration::from_secs(180)).every(Duration::from_millis(20));
         while client.get("/readyz").await.0 != StatusCode::OK {
-            assert!(Instant::now() < timeout, "server {index} does not become ready");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.pause(&format!("server {index} does not become ready")).await;
         }
     }
 
@@ -440,10 +439,10 @@ async fn expiry(clients: &[Arc<TestClient>]) {
     let (code, created) = clients[0].create(EVENTS, event).await;
     assert_eq!(code, StatusCode::CREATED, "{created}");
     let start = Instant::now();
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(50));
     for client in clients {
         while client.get(&format!("{EVENTS}/e")).await.0 != StatusCode::NOT_FOUND {
-            assert!(start.elapsed() < Duration::from_secs(30), "it stays");
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            wait.pause("it stays").await;
         }
         assert!(start.elapsed() > Duration::from_secs(1), "it went too early");
     }
@@ -457,11 +456,10 @@ async fn definitions(clients: &[Arc<TestClient>]) {
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     let (code, created) = clients[2].create(path, definition).await;
     assert_eq!(code, StatusCode::CREATED, "{created}");
-    let start = Instant::now();
+    let wait = Wait::at_most(Duration::from_secs(10)).every(Duration::from_millis(5));
     for client in clients {
         while client.get("/apis/a.example/v1/namespaces/default/foos").await.0 != StatusCode::OK {
-            assert!(start.elapsed() < Duration::from_secs(10), "not served");
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            wait.pause("not served").await;
         }
     }
     tracing::info!("custom resource served by all after {:?}", start.elapsed());

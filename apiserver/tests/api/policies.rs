@@ -1,10 +1,11 @@
 //! Admission policies and webhook match conditions.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
+use testing::Wait;
 
 use crate::{MAPS, TestApiServer, TestClient, map};
 
@@ -320,14 +321,13 @@ async fn type_check_warnings_appear_in_status() {
     );
     typed["spec"]["matchConstraints"]["resourceRules"][0]["apiVersions"] = json!(["v1"]);
     create(&admin, POLICIES, typed).await;
-    let timeout = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
     let status = loop {
         let (_, found) = admin.get(&format!("{POLICIES}/typed")).await;
         if found["status"]["observedGeneration"] == found["metadata"]["generation"] {
             break found["status"].clone();
         }
-        assert!(Instant::now() < timeout, "{found}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause(&found.to_string()).await;
     };
     let warnings = status["typeChecking"]["expressionWarnings"].as_array().unwrap();
     let field_refs: Vec<&str> = warnings

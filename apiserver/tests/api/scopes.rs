@@ -1,10 +1,11 @@
 //! Permissions on one namespace, subresource or name grant nothing else, over REST and gRPC.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::http::Method;
 use proto::cluster::{CreateRequest, GetRequest, ListRequest, PatchRequest, PatchType, Resource};
 use serde_json::{Value, json};
+use testing::Wait;
 use tonic::Code;
 
 use crate::{TestApiServer, TestClient, map, pod};
@@ -36,10 +37,10 @@ async fn allow(server: &TestApiServer, admin: &TestClient, role: Value, rules: V
         .create(&format!("{RBAC}/namespaces/default/rolebindings"), binding)
         .await;
     assert_eq!(code, 201, "{body}");
-    let (bob, timeout) = (server.client("bob"), Instant::now() + Duration::from_secs(30));
+    let bob = server.client("bob");
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
     while bob.get(proof).await.0 == 403 {
-        assert!(Instant::now() < timeout, "the role does not count");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause("the role does not count").await;
     }
     bob
 }

@@ -9,6 +9,7 @@ use kube_apiserver::encryption::EncryptionKeys;
 use kube_apiserver::encryption::config::EncryptionSource;
 use raft::{ChannelFactory, RaftConfig, RaftMember, endpoint};
 use store::{ListQuery, ListResult, ReadAt, Revision, Store, StoreEntry, StoreError, Txn, TxnOutcome};
+use testing::Wait;
 
 /// Puts the revision before the value, so that a test sees that the store stamped it.
 pub fn stamp(value: &[u8], revision: Revision) -> Vec<u8> {
@@ -65,13 +66,12 @@ pub async fn list(store: &dyn Store, prefix: &str, at: ReadAt) -> Result<ListRes
 
 /// Polls until `check` returns a value, for at most 30 seconds.
 pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
+    let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(5));
     loop {
         if let Some(found) = check().await {
             return found;
         }
-        assert!(tokio::time::Instant::now() < deadline, "did not happen in time: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        wait.pause(&format!("did not happen in time: {what}")).await;
     }
 }
 

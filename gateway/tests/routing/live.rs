@@ -3,7 +3,7 @@
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Parser as _;
 use daemon::Shutdown;
@@ -11,6 +11,7 @@ use gateway::checkpoint::CheckpointStore;
 use gateway::config::{Config, Flags};
 use nix::sys::signal::{Signal, killpg};
 use serde_json::json;
+use testing::Wait;
 
 use crate::fixture::FakeCluster;
 
@@ -111,14 +112,12 @@ impl LiveGateway {
 }
 
 fn wait_for_port(port: u16, mut is_running: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(180);
-    while TcpStream::connect(("127.0.0.1", port)).is_err() {
-        assert!(
-            is_running() && Instant::now() < deadline,
-            "nothing listens on port {port}"
-        );
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let wait = Wait::at_most(Duration::from_secs(180)).every(Duration::from_millis(20));
+    wait.until(&format!("a listener on port {port}"), || {
+        let is_listening = TcpStream::connect(("127.0.0.1", port)).is_ok();
+        assert!(is_listening || is_running(), "nothing listens on port {port}");
+        is_listening
+    });
 }
 
 /// A third-party server, killed with its children on drop.

@@ -7,19 +7,14 @@
 use std::cell::Cell;
 
 use libc::{c_int, c_long, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
+use testing::randomness;
 use tokio::time::Instant;
 
 /// The start time of every simulation, in Unix seconds.
 const EPOCH: i64 = 1_700_000_000;
 
 thread_local! {
-    static RNG_STATE: Cell<Option<u64>> = const { Cell::new(None) };
     static STARTED: Cell<Option<Instant>> = const { Cell::new(None) };
-}
-
-/// Makes this thread deterministic. Call it before anything else.
-pub fn seed(seed: u64) {
-    RNG_STATE.set(Some(seed));
 }
 
 /// Switches this thread to the paused clock of its runtime.
@@ -58,18 +53,6 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
 /// Same as in libc: `buffer` must be valid for writes of `length` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t {
-    let Some(mut state) = RNG_STATE.get() else {
-        // SAFETY: the same call with the same arguments.
-        return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) as ssize_t };
-    };
-    for at in 0..length {
-        // SplitMix64.
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        // SAFETY: guaranteed by the caller.
-        unsafe { buffer.cast::<u8>().add(at).write((mixed >> 56) as u8) };
-    }
-    RNG_STATE.set(Some(state));
-    length as ssize_t
+    // SAFETY: guaranteed by the caller.
+    unsafe { randomness::getrandom(buffer, length, flags) }
 }

@@ -246,7 +246,7 @@ fn simulate(seed: u64) {
             before(panic);
         }
     }));
-    determinism::seed(seed);
+    testing::randomness::seed(seed);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)

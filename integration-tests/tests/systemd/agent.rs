@@ -1,9 +1,11 @@
 //! keelson-agent as a daemon: its identity, its endpoints, and what it does without either.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use testing::Wait;
 
 use crate::joining::join_commands;
-use crate::machine::{Machine, poll};
+use crate::machine::Machine;
 use crate::releases::{PREVIOUS_MINOR, stage};
 use crate::{ADDRESS, SECOND, TIMEOUT, keelson, two_connected_hosts};
 
@@ -16,11 +18,11 @@ const OTHER_DAEMONS: &str = "systemctl show -p InvocationID kube-apiserver kubel
 
 /// Waits until the script prints `expected`.
 fn wait_for(machine: &Machine, script: &str, expected: &str) {
-    let deadline = Instant::now() + TIMEOUT;
-    poll(deadline, &format!("`{script}` to print {expected:?}"), || {
+    let wait = Wait::at_most(TIMEOUT);
+    wait.until(&format!("`{script}` to print {expected:?}"), || {
         let output = machine.try_run(["sh", "-c", &format!("exec 2>&1; {script}")]);
         let text = String::from_utf8_lossy(&output.stdout);
-        if !text.contains(expected) && Instant::now() + Duration::from_secs(3) > deadline {
+        if !text.contains(expected) && wait.remaining() < Duration::from_secs(3) {
             eprintln!("{text}\n{}", machine.run(["journalctl", "--no-pager", "-u", UNIT]));
         }
         text.contains(expected)

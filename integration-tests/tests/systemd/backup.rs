@@ -1,9 +1,9 @@
 //! Backups, taken manually and by the timer, and restored on the same host and on a new one.
 
-use std::time::Instant;
+use testing::Wait;
 
 use crate::cluster_config::{HEADER, assert_fails, run, wait_for};
-use crate::machine::{Machine, poll};
+use crate::machine::Machine;
 use crate::{
     ADDRESS, SECOND, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, machine_with_kubectl, two_connected_hosts,
 };
@@ -138,7 +138,7 @@ fn second_control_plane_node_joins_the_restored_cluster() {
         "{output}"
     );
     two.run(["systemctl", "start", "kube-apiserver"]);
-    poll(Instant::now() + TIMEOUT, "both to be members", || {
+    Wait::at_most(TIMEOUT).until("both to be members", || {
         let members = keelson(&two, "member list").unwrap_or_default();
         members.contains(" leader\n") && members.contains(" follower\n")
     });

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::process::{Command, Stdio};
-use std::time::Instant;
 
-use crate::machine::{Machine, poll};
+use testing::Wait;
+
+use crate::machine::Machine;
 use crate::traffic::ClientTraffic;
 use crate::{DAEMONS, TIMEOUT, kubectl, wait_until_active};
 
@@ -48,11 +49,7 @@ pub fn clock_jumps(machine: &Machine, visits: &ClientTraffic<'_>) {
     for (number, offset) in ["+1h", "+0"].into_iter().enumerate() {
         let before = lease();
         machine.write("/etc/clock", offset.as_bytes());
-        poll(
-            Instant::now() + TIMEOUT,
-            "the kubelet to report at another time",
-            || lease() != before,
-        );
+        Wait::at_most(TIMEOUT).until("the kubelet to report at another time", || lease() != before);
         write_works(machine, &format!("clock-{number}"));
         visits.check();
     }
@@ -77,7 +74,7 @@ pub fn disk_is_slow(machine: &Machine, visits: &ClientTraffic<'_>) {
         .stdin(Stdio::null())
         .spawn()
         .expect("start strace");
-    poll(Instant::now() + TIMEOUT, "the disk to be slow", || {
+    Wait::at_most(TIMEOUT).until("the disk to be slow", || {
         let status = fs::read_to_string(format!("/proc/{server}/status")).unwrap_or_default();
         status.contains(&format!("TracerPid:\t{}\n", slow.id()))
     });

@@ -4,9 +4,11 @@ use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use testing::Wait;
+
 use crate::cluster_apply::{self, boot_with, two_hosts_file};
 use crate::cluster_config::{assert_fails, examples, run, wait_for};
-use crate::machine::{Machine, poll};
+use crate::machine::Machine;
 use crate::packages::{MarkedBuilds, check_daemons};
 use crate::{DAEMONS, faults, releases, traffic};
 
@@ -183,9 +185,7 @@ fn stateful_pod_moves_off_a_fenced_host_and_never_runs_twice() {
 
     eprintln!("--- a host that shuts down in order is not fenced");
     hosts[4].try_run(["systemctl", "poweroff"]);
-    poll(Instant::now() + Duration::from_secs(180), "the shutdown", || {
-        hosts[4].has_shut_down()
-    });
+    Wait::at_most(Duration::from_secs(180)).until("the shutdown", || hosts[4].has_shut_down());
     wait_for(
         &hosts[0],
         "! keelson status",

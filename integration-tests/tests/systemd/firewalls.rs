@@ -1,8 +1,10 @@
 //! The pod network on a host with its own firewalls and networks.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::machine::{Machine, poll};
+use testing::Wait;
+
+use crate::machine::Machine;
 use crate::{ADDRESS, TIMEOUT, keelson, kubectl, machine_with_kubectl};
 
 /// The configuration as installed by the podman package.
@@ -31,7 +33,7 @@ pub fn reaches(machine: &Machine, from: &str, to: &str) -> bool {
 }
 
 pub fn wait(what: &str, holds: impl FnMut() -> bool) {
-    poll(Instant::now() + TIMEOUT, what, holds);
+    Wait::at_most(TIMEOUT).until(what, holds);
 }
 
 #[test]
@@ -75,7 +77,7 @@ fn pod_network_works_beside_other_firewalls() {
     for verb in ["reload", "restart"] {
         machine.run(["systemctl", verb, "nftables"]);
         let tables = || machine.run(["nft", "list", "tables"]);
-        poll(Instant::now() + Duration::from_secs(5), "the tables to be back", || {
+        Wait::at_most(Duration::from_secs(5)).until("the tables to be back", || {
             ["ip keelson-policy", "ip keelson-proxy"]
                 .iter()
                 .all(|table| tables().contains(table))

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
+use testing::Wait;
 
 use crate::joining::join_commands;
-use crate::machine::{Machine, poll};
+use crate::machine::Machine;
 use crate::packages::host;
 use crate::traffic::{self, ClientTraffic};
 use crate::{ADDRESS, DAEMONS, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl};
@@ -23,7 +24,7 @@ const WORKER: &str = "192.0.2.20";
 const SHORT_LIFETIME: Duration = Duration::from_secs(90);
 
 fn wait_for_success(machine: &Machine, script: &str) {
-    poll(Instant::now() + TIMEOUT, script, || {
+    Wait::at_most(TIMEOUT).until(script, || {
         std::thread::sleep(Duration::from_millis(500));
         machine.try_run(["bash", "-ec", script]).status.success()
     });
@@ -119,7 +120,7 @@ fn grown_cluster_survives_expiry_loss_of_first_node_and_restore() {
     keelson(worker, &format!("{join_worker} --name worker")).unwrap();
     keelson(two, &format!("{join_control_plane} --name two")).unwrap();
     keelson(three, &format!("{join_control_plane} --name three")).unwrap();
-    poll(Instant::now() + TIMEOUT, "four ready nodes", || {
+    Wait::at_most(TIMEOUT).until("four ready nodes", || {
         kubectl(two, "get nodes").matches(" Ready ").count() == 4
     });
     kubectl(two, "cordon one two three");

@@ -2,11 +2,12 @@
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use integration_tests::within;
+use testing::Wait;
 
-use crate::machine::{Machine, poll};
+use crate::machine::Machine;
 use crate::{
     ADDRESS, DAEMONS, SECOND, TIMEOUT, copy_binaries, copy_kubectl, keelson, kubectl, two_connected_hosts,
     wait_until_active,
@@ -16,7 +17,7 @@ const GATEWAY: &str = "keelson-gateway";
 const VIRTUAL: &str = "192.0.2.100";
 
 fn wait(what: &str, holds: impl FnMut() -> bool) {
-    poll(Instant::now() + TIMEOUT, what, holds);
+    Wait::at_most(TIMEOUT).until(what, holds);
 }
 
 fn wait_for_nodes(machine: &Machine, count: usize) {

@@ -8,12 +8,14 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
+use testing::Wait;
 
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
 const DISK_IMAGE: &str = "image";
+const HOST_SCRIPT: &str = include_str!("../../nspawn-host.sh");
 
 /// The part of a host that persists across boots.
 struct NspawnConfig {
@@ -29,7 +31,6 @@ pub struct Machine {
     nspawn: Child,
     /// The PID of the host's init process.
     init: i32,
-    cgroups: Vec<PathBuf>,
     _disk: Option<TempDir>,
 }
 
@@ -106,12 +107,11 @@ impl Machine {
             }
         }
         let hardware = NspawnConfig { name, mount, arguments };
-        let (nspawn, cgroups) = hardware.switch_on();
+        let nspawn = hardware.switch_on();
         let mut machine = Self {
             hardware,
             nspawn,
             init: 0,
-            cgroups,
             _disk: disk,
         };
         machine.wait_for_boot();
@@ -127,10 +127,10 @@ impl Machine {
     /// Like [`Self::cut_power`], but returns as soon as the host can be connected.
     pub fn power_on(&mut self) {
         self.switch_off();
-        (self.nspawn, self.cgroups) = self.hardware.switch_on();
+        self.nspawn = self.hardware.switch_on();
         self.init = 0;
         self.wait_for_init();
-        poll(Instant::now() + BOOT_TIMEOUT, "systemd to run", || {
+        Wait::at_most(BOOT_TIMEOUT).until("systemd to run", || {
             self.try_run(["test", "-S", "/run/systemd/private"]).status.success()
         });
     }
@@ -151,14 +151,13 @@ impl Machine {
             let _ = Command::new("kill").args(["-KILL", &victim]).status();
         }
         let _ = self.nspawn.wait();
-        let _ = fs::remove_dir_all(format!("/run/systemd/nspawn/propagate/{}", self.hardware.name));
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while self.cgroups.iter().any(|cgroup| !remove_tree(cgroup)) && Instant::now() < deadline {}
+        let _ = Command::new("sh")
+            .args(["-ec", HOST_SCRIPT, "sh", "remove", &self.hardware.name])
+            .status();
     }
 
     fn wait_for_init(&mut self) {
-        let deadline = Instant::now() + BOOT_TIMEOUT;
-        poll(deadline, "the machine's process 1", || {
+        Wait::at_most(BOOT_TIMEOUT).until("the machine's process 1", || {
             assert!(
                 self.nspawn.try_wait().expect("a child").is_none(),
                 "systemd-nspawn ended"
@@ -182,7 +181,7 @@ impl Machine {
 
     pub fn wait_for_boot(&mut self) {
         self.wait_for_init();
-        poll(Instant::now() + BOOT_TIMEOUT, "the machine to have started", || {
+        Wait::at_most(BOOT_TIMEOUT).until("the machine to have started", || {
             let state = self.try_run(["systemctl", "is-system-running"]);
             match String::from_utf8_lossy(&state.stdout).trim() {
                 "running" | "degraded" => true,
@@ -191,20 +190,8 @@ impl Machine {
                 _ => false,
             }
         });
-        // nspawn mounts the cgroup v1 hierarchies read-only, as it did before cgroup namespaces. All are mounted by
-        // now.
-        for line in self
-            .run(["cat", "/proc/self/mounts"])
-            .lines()
-            .filter(|line| line.contains(" cgroup ro,"))
-        {
-            self.run([
-                "mount",
-                "-o",
-                "remount,bind,rw",
-                line.split(' ').nth(1).expect("a mount point"),
-            ]);
-        }
+        // All hierarchies are mounted by now.
+        self.run(["sh", "-ec", HOST_SCRIPT, "sh", "unlock-cgroups"]);
     }
 
     fn running_jobs(&self) -> Vec<String> {
@@ -355,35 +342,18 @@ impl Drop for Machine {
 }
 
 impl NspawnConfig {
-    fn switch_on(&self) -> (Child, Vec<PathBuf>) {
-        let cgroups = make_cgroups(&self.name);
-        // nspawn creates its cgroups below the one that it starts in.
-        let enter = r#"while [ "$1" != -- ]; do echo 0 > "$1/cgroup.procs"; shift; done; shift; exec "$@""#;
-        let nspawn = Command::new("unshare")
-            .args(["--mount", "sh", "-ec", &format!("{}\n{enter}", self.mount), "sh"])
-            .args(&cgroups)
-            .args([
-                "--",
-                "systemd-nspawn",
-                "--quiet",
-                "--boot",
-                "--register=no",
-                "--keep-unit",
-                "--private-network",
-            ])
+    fn switch_on(&self) -> Child {
+        Command::new("unshare")
+            .args(["--mount", "sh", "-ec", &format!("{}\n{HOST_SCRIPT}", self.mount), "sh"])
+            .args(["boot", &self.name, "--quiet", "--private-network"])
             // System calls that runc and its containers need.
             .arg("--system-call-filter=add_key keyctl bpf")
-            .args([
-                "--console=pipe",
-                "--link-journal=no",
-                &format!("--machine={}", self.name),
-            ])
             .args(&self.arguments)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::inherit())
-            .spawn();
-        (nspawn.expect("start systemd-nspawn"), cgroups)
+            .spawn()
+            .expect("start systemd-nspawn")
     }
 }
 
@@ -391,42 +361,6 @@ impl NspawnConfig {
 fn host(command: &[&str]) {
     let status = Command::new(command[0]).args(&command[1..]).status();
     assert!(status.expect("run it").success(), "{}", command.join(" "));
-}
-
-/// Polls until the condition holds; fails at the deadline.
-pub fn poll(deadline: Instant, what: &str, mut holds: impl FnMut() -> bool) {
-    while !holds() {
-        assert!(Instant::now() < deadline, "waited too long for {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
-/// Creates a cgroup in each hierarchy, which the host sees as its root.
-fn make_cgroups(name: &str) -> Vec<PathBuf> {
-    let mounts = fs::read_to_string("/proc/self/mounts").expect("mounts");
-    let is_cgroup = |line: &&str| line.contains(" cgroup2 ") || line.contains(" cgroup ");
-    let make = |line: &str| {
-        let parent = Path::new(line.split(' ').nth(1)?);
-        let cgroup = parent.join(name);
-        fs::create_dir(&cgroup).unwrap_or_else(|e| panic!("{}: {e}", cgroup.display()));
-        // A new v1 cpuset has no CPUs or memory nodes, so it accepts no process.
-        for file in ["cpuset.cpus", "cpuset.mems"] {
-            if let Ok(inherited) = fs::read(parent.join(file)) {
-                fs::write(cgroup.join(file), inherited).expect("write the cpuset");
-            }
-        }
-        Some(cgroup)
-    };
-    mounts.lines().filter(is_cgroup).filter_map(make).collect()
-}
-
-fn remove_tree(cgroup: &Path) -> bool {
-    for entry in fs::read_dir(cgroup).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_tree(&entry.path());
-        }
-    }
-    fs::remove_dir(cgroup).is_ok() || !cgroup.exists()
 }
 
 /// The root file system of a minimal Debian host.

@@ -46,9 +46,11 @@ mod volume_upgrade;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use machine::{Machine, poll};
+use testing::Wait;
+
+use machine::Machine;
 
 const DAEMONS: [&str; 6] = [
     "kube-apiserver",
@@ -135,10 +137,10 @@ fn kubectl(machine: &Machine, line: &str) -> String {
 }
 
 fn wait_until_active(machine: &Machine, unit: &str) {
-    let deadline = Instant::now() + TIMEOUT;
-    poll(deadline, unit, || {
+    let wait = Wait::at_most(TIMEOUT);
+    wait.until(unit, || {
         let active = machine.property(unit, "ActiveState") == "active";
-        if !active && Instant::now() + Duration::from_secs(1) > deadline {
+        if !active && wait.remaining() < Duration::from_secs(1) {
             eprintln!("{}", machine.run(["journalctl", "--no-pager", "-n", "40", "-u", unit]));
         }
         active
@@ -185,9 +187,7 @@ fn every_daemon_starts_under_systemd_and_restarts() {
         let before = machine.property(daemon, "InvocationID");
         machine.run(["systemctl", "kill", "--signal=KILL", "--kill-whom=main", daemon]);
         // The killed unit is still reported as active for a moment.
-        poll(Instant::now() + TIMEOUT, daemon, || {
-            machine.property(daemon, "InvocationID") != before
-        });
+        Wait::at_most(TIMEOUT).until(daemon, || machine.property(daemon, "InvocationID") != before);
         wait_until_active(&machine, daemon);
     }
 
@@ -196,7 +196,7 @@ fn every_daemon_starts_under_systemd_and_restarts() {
     let before = invocations();
     let frozen = machine.property("kube-apiserver", "InvocationID");
     machine.sh("systemctl kill --signal=STOP --kill-whom=main kube-apiserver");
-    poll(Instant::now() + 2 * TIMEOUT, "the watchdog", || {
+    Wait::at_most(2 * TIMEOUT).until("the watchdog", || {
         machine.property("kube-apiserver", "InvocationID") != frozen
     });
     machine.sh("journalctl --unit kube-apiserver | grep 'Watchdog timeout'");
@@ -270,23 +270,21 @@ fn second_control_plane_node_joins() {
     };
     let says = |server: &str, line: &str| String::from_utf8_lossy(&ask(server, line).stdout).into_owned();
     for server in [ADDRESS, SECOND] {
-        poll(Instant::now() + TIMEOUT, "both nodes to be ready", || {
+        Wait::at_most(TIMEOUT).until("both nodes to be ready", || {
             says(server, "get nodes --no-headers").matches(" Ready ").count() == 2
         });
     }
 
     eprintln!("--- a restart of the machine's network takes the routes to other nodes away, and they come back");
     let routes = || two.run(["ip", "route", "show", "proto", "75"]);
-    poll(Instant::now() + TIMEOUT, "a route to the other node's pods", || {
-        !routes().is_empty()
-    });
+    Wait::at_most(TIMEOUT).until("a route to the other node's pods", || !routes().is_empty());
     for harm in [
         "ip route flush proto 75",
         "ip link set host0 down; ip link set host0 up",
     ] {
         two.run(["sh", "-c", harm]);
         assert_eq!(routes(), "", "{harm}");
-        poll(Instant::now() + Duration::from_secs(5), harm, || !routes().is_empty());
+        Wait::at_most(Duration::from_secs(5)).until(harm, || !routes().is_empty());
     }
 
     eprintln!("--- what is written through one is read through the other, also after both were started again");
@@ -296,7 +294,7 @@ fn second_control_plane_node_joins() {
         wait_until_active(machine, daemon);
     }
     for server in [ADDRESS, SECOND] {
-        poll(Instant::now() + TIMEOUT, "the object", || {
+        Wait::at_most(TIMEOUT).until("the object", || {
             says(server, "get configmap a -o name") == "configmap/a\n"
         });
     }

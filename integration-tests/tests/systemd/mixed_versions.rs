@@ -1,11 +1,10 @@
 //! Control planes of the previous minor version and this one in one cluster, under load.
 
-use std::time::Instant;
-
 use serde_json::{Value, json};
+use testing::Wait;
 
 use crate::joining::join_commands;
-use crate::machine::{Machine, poll};
+use crate::machine::Machine;
 use crate::releases::{PREVIOUS_MINOR, check, stage};
 use crate::traffic::ClientTraffic;
 use crate::{ADDRESS, DAEMONS, TIMEOUT, kubectl};
@@ -77,7 +76,7 @@ fn release_5f10baa_with_three_control_planes_upgrades_and_rolls_back() {
         hosts[node].run(["/keelson/new/keelson", "upgrade", argument]);
         check(&hosts[node], DAEMONS[0], version);
         // The release left the first node without its peers. The agent adds them, and a rollback keeps them.
-        poll(Instant::now() + TIMEOUT, "the first node to know the others", || {
+        Wait::at_most(TIMEOUT).until("the first node to know the others", || {
             let mut files = ["kube-apiserver.env", "pki/kubelet.kubeconfig"].into_iter();
             files.all(|file| first.sh(&format!("cat /etc/kubernetes/{file}")).contains(NODES[2].1))
         });
@@ -116,7 +115,7 @@ fn release_5f10baa_with_three_control_planes_upgrades_and_rolls_back() {
         );
         assert!(on(node, "create namespace brief").contains("created"));
         on(node, "delete namespace brief --wait=false");
-        poll(Instant::now() + TIMEOUT, "the deletion of a namespace", || {
+        Wait::at_most(TIMEOUT).until("the deletion of a namespace", || {
             !on(node, "get namespaces").contains("brief")
         });
         // A template hash that differs between the versions would start a rollout.

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use testing::Wait;
 
 use crate::cluster_apply::{SIGN_RELEASES, boot, boot_with, two_hosts_file};
 use crate::cluster_config::{assert_fails, examples, run, wait_for};
@@ -279,17 +280,15 @@ fn create_upgrade(server: &Machine, name: &str, directory: &str, version: &str) 
 /// Waits until the only upgrade has ended with this phase or message, and deletes it.
 fn wait_for_end(server: &Machine, expected: &str) {
     let get = "kubectl get nodeoperations --field-selector spec.type=Upgrade -o wide";
-    let deadline = Instant::now() + Duration::from_secs(600);
-    loop {
+    let wait = Wait::at_most(Duration::from_secs(600)).every(Duration::from_secs(1));
+    let (Ok(state) | Err(state)) = wait.try_poll(|| {
         let state = typed(server, get).unwrap_or_default();
-        if state.contains("Failed") || state.contains("Succeeded") || Instant::now() > deadline {
-            assert!(state.contains(expected), "{state}");
-            eprintln!("{state}");
-            run(server, "kubectl delete nodeoperations --all");
-            return;
-        }
-        std::thread::sleep(Duration::from_secs(1));
-    }
+        let has_ended = state.contains("Failed") || state.contains("Succeeded");
+        if has_ended { Ok(state) } else { Err(state) }
+    });
+    assert!(state.contains(expected), "{state}");
+    eprintln!("{state}");
+    run(server, "kubectl delete nodeoperations --all");
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! Expiring certificates are renewed automatically on every kind of node, and CAs are rotated on request.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::machine::{Machine, poll};
+use testing::Wait;
+
+use crate::machine::Machine;
 use crate::rotation::rotate_cas;
 use crate::traffic::{self, ClientTraffic};
 use crate::{
@@ -78,7 +80,7 @@ fn certificates_renew_and_cas_rotate_under_load() {
     two.write("/root/two.tar", &one.try_run(["cat", "/root/two.tar"]).stdout);
     keelson(&two, "join /root/two.tar").expect("joined");
     let are_ready = || kubectl(&one, "get nodes --no-headers").matches(" Ready ").count() == 2;
-    poll(Instant::now() + TIMEOUT, "both nodes to be ready", are_ready);
+    Wait::at_most(TIMEOUT).until("both nodes to be ready", are_ready);
     for machine in [&one, &two] {
         assert_eq!(machine.property("keelson-renew.timer", "ActiveState"), "active");
         assert!(first_to_expire(machine).contains(" is valid for 36"), "nothing is due");
@@ -99,7 +101,7 @@ fn certificates_renew_and_cas_rotate_under_load() {
     let ask =
         format!("--kubeconfig=/dev/null --server=https://{ADDRESS}:6443 --certificate-authority={PKI}/ca.crt {own}");
     let ask = format!("/keelson/kubectl {ask} get node two 2>&1 | grep -q Unauthorized");
-    poll(Instant::now() + TIMEOUT, "the certificate to have ended", || {
+    Wait::at_most(TIMEOUT).until("the certificate to have ended", || {
         two.try_run(["sh", "-c", &ask]).status.success()
     });
     let refused = keelson(&two, "pki renew").expect_err("it has ended");
@@ -129,11 +131,11 @@ fn certificates_renew_and_cas_rotate_under_load() {
     // Both nodes report again with their new certificates.
     for (machine, node) in [(&one, "one"), (&two, "two")] {
         machine.run(["systemctl", "restart", "kubelet"]);
-        poll(Instant::now() + TIMEOUT, "the kubelet to answer", || {
+        Wait::at_most(TIMEOUT).until("the kubelet to answer", || {
             kubectl(&one, &format!("get --raw /api/v1/nodes/{node}/proxy/healthz")) == "ok"
         });
     }
-    poll(Instant::now() + TIMEOUT, "both nodes to be ready", are_ready);
+    Wait::at_most(TIMEOUT).until("both nodes to be ready", are_ready);
 
     for machine in [&one, &two] {
         machine.sh("systemctl start keelson-config");
@@ -151,7 +153,7 @@ fn certificates_renew_and_cas_rotate_under_load() {
             "keelson config get | sed '{edit}' | keelson config apply -f -"
         ));
         for machine in [&one, &two] {
-            poll(Instant::now() + 2 * TIMEOUT, remaining, || {
+            Wait::at_most(2 * TIMEOUT).until(remaining, || {
                 std::thread::sleep(Duration::from_secs(1));
                 let is_expected = |line: &str| line.starts_with("certificates: ") && line.contains(remaining);
                 keelson(machine, "status").is_ok_and(|report| report.lines().any(is_expected))

@@ -1,8 +1,8 @@
 //! CA rotation under load. Other tests call this at their end, to reuse their cluster.
 
-use std::time::Instant;
+use testing::Wait;
 
-use crate::machine::{Machine, poll};
+use crate::machine::Machine;
 use crate::{ADDRESS, TIMEOUT, keelson, kubectl};
 
 const CA_FILE: &str = "/etc/kubernetes/pki/ca.crt";
@@ -68,7 +68,7 @@ pub fn rotate_cas(first: &Machine, others: &[&Machine]) {
     for machine in others.iter().chain([&first]) {
         assert_eq!(file(machine, CA_FILE), new);
     }
-    poll(Instant::now() + TIMEOUT, "the new one to be published", || {
+    Wait::at_most(TIMEOUT).until("the new one to be published", || {
         let front = published(
             "kube-system",
             "extension-apiserver-authentication",
@@ -82,7 +82,7 @@ pub fn rotate_cas(first: &Machine, others: &[&Machine]) {
         refused.contains("Unauthorized") || refused.contains("must be logged in"),
         "{refused}"
     );
-    poll(Instant::now() + TIMEOUT, "every node to be ready", || {
+    Wait::at_most(TIMEOUT).until("every node to be ready", || {
         kubectl(first, "get nodes --no-headers").matches(" Ready ").count() == others.len() + 1
     });
 

@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
 
-use crate::machine::{Machine, poll};
+use testing::Wait;
+
+use crate::machine::Machine;
 use crate::packages::host;
 use crate::{ADDRESS, TIMEOUT, build_dir, kubectl};
 
@@ -72,7 +73,7 @@ impl<'a> ClientTraffic<'a> {
     /// Fails if a client ever saw an error, or a container restarted.
     pub fn check(&self) {
         let before = ["pages", "requests"].map(|file| self.count(file));
-        poll(Instant::now() + TIMEOUT, "visits", || {
+        Wait::at_most(TIMEOUT).until("visits", || {
             self.count("pages") > before[0] && self.count("requests") > before[1]
         });
         let failures = "cat /root/failures 2>/dev/null; journalctl --output=cat --unit=visits --lines=5";

@@ -8,10 +8,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use testing::Wait;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -60,14 +61,10 @@ impl VirtualMachine {
             .stdin(Stdio::null())
             .spawn()
             .expect("start qemu");
-        let deadline = Instant::now() + COMMAND_TIMEOUT;
-        let port = loop {
-            match UnixStream::connect(&socket) {
-                Ok(port) => break port,
-                Err(error) => assert!(Instant::now() < deadline, "qemu has no port: {error}"),
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        };
+        let wait = Wait::at_most(COMMAND_TIMEOUT).every(Duration::from_millis(50));
+        let port = wait.poll("qemu's port", || {
+            UnixStream::connect(&socket).map_err(|error| error.to_string())
+        });
         port.set_read_timeout(Some(COMMAND_TIMEOUT)).expect("a time limit");
         let mut machine = Self {
             qemu,
@@ -121,20 +118,15 @@ impl VirtualMachine {
 
     /// Retries a script until it succeeds.
     pub fn until(&mut self, what: &str, script: &str) -> String {
-        let deadline = Instant::now() + COMMAND_TIMEOUT;
-        loop {
+        let wait = Wait::at_most(COMMAND_TIMEOUT).every(Duration::from_secs(1));
+        let result = wait.try_poll(|| {
             let (succeeded, output) = self.try_run(script);
-            if succeeded {
-                return output;
-            }
-            if Instant::now() > deadline {
-                let log = self
-                    .try_run("journalctl --no-pager --output=cat --priority=warning -n 60")
-                    .1;
-                panic!("waited too long for {what}: {output}\n{log}");
-            }
-            std::thread::sleep(Duration::from_secs(1));
-        }
+            if succeeded { Ok(output) } else { Err(output) }
+        });
+        result.unwrap_or_else(|output| {
+            let (_, log) = self.try_run("journalctl --no-pager --output=cat --priority=warning -n 60");
+            panic!("waited too long for {what}: {output}\n{log}")
+        })
     }
 }
 

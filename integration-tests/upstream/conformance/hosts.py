@@ -9,12 +9,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from runner.paths import TOOLS_DIR
+from runner.paths import ROOT, TOOLS_DIR
 
 BRIDGE = "hosts"
 BOOT_SECONDS = 600
-# nspawn creates its cgroups below the ones that it starts in.
-ENTER_CGROUPS = 'while [ "$1" != -- ]; do echo 0 > "$1/cgroup.procs"; shift; done; shift; exec "$@"'
+HOST_SCRIPT = ROOT / "integration-tests/nspawn-host.sh"
 
 
 @dataclass(frozen=True)
@@ -117,36 +116,6 @@ def wait_for_boot(host: Host, process: subprocess.Popen[bytes], console: Path) -
         time.sleep(1)
 
 
-def empty_cgroup(cgroup: Path) -> None:
-    """Kills the processes below it, and removes it."""
-    deadline = time.monotonic() + 60
-    while subprocess.run(["find", cgroup, "-type", "d", "-delete"], check=False, capture_output=True).returncode:
-        if time.monotonic() > deadline:
-            raise OSError(f"cannot remove the cgroup {cgroup}")
-        kill = 'find "$0" -name cgroup.procs -exec cat {} + | grep -vx 0 | xargs -r kill -KILL'
-        subprocess.run(["sh", "-c", kill, cgroup], check=False, capture_output=True)
-        time.sleep(0.2)
-
-
-@contextmanager
-def cgroups(name: str) -> Iterator[list[Path]]:
-    """A cgroup in each hierarchy, which a host sees as its root."""
-    mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
-    created = []
-    try:
-        for cgroup in [Path(target, name) for _, target, kind, *_ in mounts if kind in ("cgroup", "cgroup2")]:
-            cgroup.mkdir()
-            created.append(cgroup)
-            # A new v1 cpuset has no CPUs or memory nodes, so it accepts no process.
-            for file in ("cpuset.cpus", "cpuset.mems"):
-                if (cgroup.parent / file).exists():
-                    (cgroup / file).write_text((cgroup.parent / file).read_text())
-        yield created
-    finally:
-        for cgroup in created:
-            empty_cgroup(cgroup)
-
-
 def create_root(host: Host, root: Path, key: Path) -> None:
     """A copy, because containerd cannot use overlayfs on an overlay."""
     subprocess.run(["cp", "-a", "--reflink=auto", TOOLS_DIR / "e2e-host/root", root], check=True)
@@ -170,15 +139,11 @@ def container(host: Host, directory: Path, key: Path, logs: Path) -> Iterator[No
     root, console = directory / host.name, logs / f"{host.name}-console.log"
     machine, namespace = f"keelson-e2e-{os.urandom(3).hex()}", directory / f"{host.name}.net"
     create_root(host, root, key)
-    nspawn = [
-        *("systemd-nspawn", "--boot", "--register=no", "--keep-unit", "--console=pipe", "--link-journal=no"),
-        *("--resolv-conf=off", f"--network-namespace-path={namespace}", f"--machine={machine}", f"--directory={root}"),
-        # For privileged pods.
-        "--capability=all",
-    ]
-    with connected_namespace(host, namespace), cgroups(machine) as paths, console.open("w") as output:
+    # Privileged pods need all capabilities.
+    options = ["--resolv-conf=off", f"--network-namespace-path={namespace}", f"--directory={root}", "--capability=all"]
+    with connected_namespace(host, namespace), console.open("w") as output:
         process = subprocess.Popen(
-            ["sh", "-ec", ENTER_CGROUPS, "sh", *paths, "--", *nspawn],
+            [HOST_SCRIPT, "boot", machine, *options],
             # Specs expect that an unconfined container has no seccomp filter.
             env={**os.environ, "SYSTEMD_SECCOMP": "0"},
             stdin=subprocess.DEVNULL,
@@ -186,14 +151,16 @@ def container(host: Host, directory: Path, key: Path, logs: Path) -> Iterator[No
             stderr=output,
             start_new_session=True,
         )
-        wait_for_boot(host, process, console)
-        # nspawn mounts the cgroup v1 hierarchies read-only.
-        host.run("findmnt -nl -t cgroup -O ro -o TARGET | xargs -rn1 mount -o remount,bind,rw")
-        # Also the settings of a network namespace that it did not create. Host ports need to change them.
-        host.run("mount --bind /proc/sys/net /proc/sys/net; mount -o remount,bind,rw /proc/sys/net")
-        yield
+        try:
+            wait_for_boot(host, process, console)
+            host.run(f"set -- unlock-cgroups\n{HOST_SCRIPT.read_text()}")
+            # nspawn also mounts the settings of a network namespace read-only if it did not create it. Host ports need
+            # to change them.
+            host.run("mount --bind /proc/sys/net /proc/sys/net; mount -o remount,bind,rw /proc/sys/net")
+            yield
+        finally:
+            subprocess.run([HOST_SCRIPT, "remove", machine], check=True)
     process.wait()
-    shutil.rmtree(Path("/run/systemd/nspawn/propagate", machine), ignore_errors=True)
 
 
 @contextmanager

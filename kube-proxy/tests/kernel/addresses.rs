@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kube_proxy::addresses::link::{AnnounceDevice, L2Announcer};
 use kube_proxy::rules::{NftFamily, RuleApplier, ServiceRuleSet};
+use testing::Wait;
 
 use crate::network::with_kernel;
 use crate::support::NetnsHost;
@@ -150,9 +151,7 @@ fn client_reaches_the_holder_and_follows_failover() {
 }
 
 fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(90), "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    Wait::at_most(Duration::from_secs(90))
+        .every(Duration::from_millis(50))
+        .until(what, condition);
 }

@@ -6,20 +6,15 @@
 use std::cell::Cell;
 
 use libc::{c_int, c_long, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
+use testing::randomness;
 
 /// Unix time at which every simulation starts.
 const EPOCH: i64 = 1_800_000_000;
 
 thread_local! {
-    static RNG_STATE: Cell<Option<u64>> = const { Cell::new(None) };
     static NOW: Cell<u64> = const { Cell::new(0) };
     static SKEW: Cell<i64> = const { Cell::new(0) };
     static CURRENT_NODE: Cell<usize> = const { Cell::new(0) };
-}
-
-/// Makes this thread deterministic. Must be its first call.
-pub fn seed(seed: u64) {
-    RNG_STATE.set(Some(seed));
 }
 
 /// Duration of one tick. No message is faster, so the order in which nodes run does not matter.
@@ -53,7 +48,7 @@ pub fn log_prefix() -> String {
 /// As libc's: `time` points to a `timespec`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
-    if RNG_STATE.get().is_none() {
+    if !randomness::is_seeded() {
         // SAFETY: the same call with the same arguments.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as c_int };
     }
@@ -76,18 +71,6 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
 /// As libc's: `buffer` has room for `length` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t {
-    let Some(mut state) = RNG_STATE.get() else {
-        // SAFETY: the same call with the same arguments.
-        return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) as ssize_t };
-    };
-    for at in 0..length {
-        // SplitMix64.
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        // SAFETY: guaranteed by the caller.
-        unsafe { buffer.cast::<u8>().add(at).write((mixed >> 56) as u8) };
-    }
-    RNG_STATE.set(Some(state));
-    length as ssize_t
+    // SAFETY: guaranteed by the caller.
+    unsafe { randomness::getrandom(buffer, length, flags) }
 }

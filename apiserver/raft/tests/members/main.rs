@@ -489,7 +489,7 @@ fn describe_state(machine: &SimNode) -> String {
 }
 
 fn simulate(seed: u64) {
-    determinism::seed(seed);
+    testing::randomness::seed(seed);
     let mut simulation = Simulation::new(seed);
     (1..=simulation.machines.len()).for_each(|number| simulation.start(number));
     simulation.run_recovery_phase();

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use integration_tests::eventually;
 use serde_json::{Value, json};
+use testing::Wait;
 
 use super::accepted::ScenarioName;
 use super::cluster::{Cluster, KINDS, kind_of};
@@ -236,13 +237,6 @@ impl Scenario {
     }
 
     fn wait(&self, check: impl Fn() -> Result<(), String>) -> Option<String> {
-        let started = Instant::now();
-        loop {
-            match check() {
-                Ok(()) => return None,
-                Err(reason) if started.elapsed() > STEP_TIMEOUT => return Some(reason),
-                Err(_) => std::thread::sleep(Duration::from_millis(100)),
-            }
-        }
+        Wait::at_most(STEP_TIMEOUT).try_poll(check).err()
     }
 }

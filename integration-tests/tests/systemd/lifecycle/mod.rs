@@ -34,7 +34,7 @@ use expiry::ExpiringObjects;
 use fleet::{CERTIFICATE_LIFETIME, Fleet};
 use invariants::Baselines;
 use plan::{Action, FIRST_CONTROL_PLANE, FIRST_WORKER, Role, Step};
-use testing::env_number;
+use testing::{Wait, env_number};
 
 use crate::machine::Machine;
 use crate::manual::typed;
@@ -52,14 +52,7 @@ struct Run {
 
 #[track_caller]
 fn retry<T>(what: &str, timeout: Duration, attempt: impl Fn() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + timeout;
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(error) => assert!(Instant::now() < deadline, "waited {timeout:?} for {what}: {error}"),
-        }
-        std::thread::sleep(Duration::from_secs(1));
-    }
+    Wait::at_most(timeout).every(Duration::from_secs(1)).poll(what, attempt)
 }
 
 /// Repeats a script until it succeeds, and returns its output.

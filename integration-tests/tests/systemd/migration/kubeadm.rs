@@ -2,13 +2,14 @@
 
 use std::path::Path;
 use std::process::Child;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use testing::Wait;
 
 use crate::cluster_apply;
-use crate::machine::{self, Machine};
+use crate::machine::Machine;
 use crate::packages::MarkedBuilds;
 
 const SLOW_TIMEOUT: Duration = Duration::from_secs(600);
@@ -150,18 +151,11 @@ impl KubeadmCluster {
 
     /// With a longer timeout than usual, because kubeadm's daemons start slowly.
     pub fn wait_for(&self, text: &str, expected: &str) {
-        let deadline = Instant::now() + SLOW_TIMEOUT;
-        loop {
-            let output = self.try_run(text);
-            if output.as_ref().is_ok_and(|output| output.contains(expected)) {
-                return;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "{text}: expected {expected:?}, found {output:?}"
-            );
-            std::thread::sleep(Duration::from_secs(2));
-        }
+        let wait = Wait::at_most(SLOW_TIMEOUT).every(Duration::from_secs(2));
+        wait.poll(text, || match self.try_run(text) {
+            Ok(output) if output.contains(expected) => Ok(()),
+            output => Err(format!("expected {expected:?}, found {output:?}")),
+        });
     }
 
     pub fn wait_until_healthy(&self) {
@@ -230,7 +224,7 @@ impl KubeadmCluster {
             add_default_route(host);
             host.wait_for_boot();
         }
-        machine::poll(Instant::now() + SLOW_TIMEOUT, "every container to restart", || {
+        Wait::at_most(SLOW_TIMEOUT).until("every container to restart", || {
             let containers = self.try_run(CONTAINERS).unwrap_or_else(|_| before.clone());
             std::thread::sleep(Duration::from_secs(1));
             !containers

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
+use testing::Wait;
 
 use super::fixture::{Releases, SERVER, assert_refused, shell};
 use crate::cluster_upgrade::fetch_ssh;
@@ -79,14 +80,13 @@ impl Cluster {
 
     /// Retries a script on the control plane until it succeeds.
     fn until(&self, script: &str) {
-        let deadline = Instant::now() + TIMEOUT;
-        while !self.control_plane.try_run(["sh", "-c", script]).status.success() {
-            assert!(
-                Instant::now() < deadline,
-                "{script}\n{}",
-                kubectl(&self.control_plane, "describe pods")
-            );
-            std::thread::sleep(Duration::from_secs(3));
+        let wait = Wait::at_most(TIMEOUT).every(Duration::from_secs(3));
+        let result = wait.try_poll(|| {
+            let status = self.control_plane.try_run(["sh", "-c", script]).status;
+            status.success().then_some(()).ok_or(status)
+        });
+        if let Err(status) = result {
+            panic!("{script}: {status}\n{}", kubectl(&self.control_plane, "describe pods"));
         }
     }
 
