@@ -6,7 +6,8 @@ use kubelet_volumes::provisioned::ProvisionedVolume;
 use nix::mount::{MntFlags, umount2};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use testing::Wait;
 
 /// A file-backed file system, unmounted on drop.
 struct LoopbackFs {
@@ -123,11 +124,12 @@ fn check_size_is_enforced(mounted: Result<LoopbackFs, String>) -> anyhow::Result
         assert!(!volume.path.exists());
     }
     // XFS frees the blocks of deleted files in the background.
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while FsSpace::read(&mounted.mount_point)?.free <= free {
-        anyhow::ensure!(Instant::now() < deadline, "removing the volumes freed no space");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    Wait::at_most(Duration::from_secs(60)).until("free space after the volumes are removed", || {
+        FsSpace::read(&mounted.mount_point)
+            .expect("the file system's space")
+            .free
+            > free
+    });
     // Only the operator's and root's quotas remain.
     let report = Command::new("repquota").arg("-P").arg(&mounted.mount_point).output();
     let text = String::from_utf8(report.context("run repquota, of the Debian package quota")?.stdout)?;

@@ -336,15 +336,14 @@ fn address_of(fixture: &LocalClusterFixture, node: &str) -> String {
 
 /// `up` stopped when the daemon exited, so containerd may still be starting.
 fn wait_for_containerd(fixture: &LocalClusterFixture) {
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    let wait = testing::Wait::at_most(std::time::Duration::from_secs(60));
     for node in ["1", "2"] {
-        while !fixture
-            .keelson("exec", &[node, "--", "ctr", "version"])
-            .status
-            .success()
-        {
-            assert!(std::time::Instant::now() < deadline, "containerd does not start");
-        }
+        wait.until("containerd", || {
+            fixture
+                .keelson("exec", &[node, "--", "ctr", "version"])
+                .status
+                .success()
+        });
     }
 }
 

@@ -1,14 +1,14 @@
 //! Image pulls from a registry that requires a password.
 
 use super::{IMAGE, kubelet, phase, pod};
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use api::ByteString;
 use api::core::v1::{Pod, Secret};
 use serde_json::json;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
-use testing::ReservedPort;
+use std::time::Duration;
+use testing::{ReservedPort, Wait};
 
 /// The password is `open sesame`, as htpasswd writes it.
 const USERS: &str = "ali:$2y$05$dNQAeQ5Uojp1tN3C6.mnFuePddlA2aRr3I15lfO4hIzp5nalM6cEa\n";
@@ -38,14 +38,9 @@ impl TestRegistry {
             .stderr(log)
             .spawn()
             .context("start docker-registry")?;
-        let started = Instant::now();
-        while std::net::TcpStream::connect(port.address()).is_err() {
-            ensure!(
-                started.elapsed() < Duration::from_secs(30),
-                "the registry does not answer"
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(20));
+        wait.try_poll(|| std::net::TcpStream::connect(port.address()))
+            .context("the registry does not answer")?;
         Ok(Self { child, port })
     }
 }

@@ -23,7 +23,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use testing::Wait;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -78,15 +79,11 @@ impl TestContainerd {
             child,
             _network: network,
         };
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while !this.ctr(&["version"]).is_ok_and(|output| output.contains("Server")) {
-            if Instant::now() > deadline {
-                bail!(
-                    "containerd does not answer: {}",
-                    std::fs::read_to_string(this.directory.path().join("containerd.log"))?
-                );
-            }
-            std::thread::sleep(Duration::from_millis(50));
+        let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(50));
+        let answers = || this.ctr(&["version"]).is_ok_and(|output| output.contains("Server"));
+        if wait.try_poll(|| answers().then_some(()).ok_or(())).is_err() {
+            let log = std::fs::read_to_string(this.directory.path().join("containerd.log"))?;
+            bail!("containerd does not answer: {log}");
         }
         Ok(this)
     }
@@ -379,12 +376,10 @@ impl TestKubelet {
 
     /// Waits for a condition that no status shows.
     pub async fn eventually(&self, what: &str, holds: impl Fn() -> bool) -> anyhow::Result<()> {
-        let started = Instant::now();
+        let wait = Wait::at_most(Duration::from_secs(60)).every(Duration::from_millis(20));
         while !holds() {
-            if started.elapsed() > Duration::from_secs(60) {
-                bail!("no {what} in 60 s: {:#?}", self.memory.events.lock());
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            let failure = format!("no {what}: {:#?}", self.memory.events.lock());
+            wait.pause(&failure).await;
         }
         Ok(())
     }
@@ -443,12 +438,9 @@ impl TestKubelet {
             );
         }
         self.pods.handle_deletion(&pod);
-        let deadline = Instant::now() + limit;
+        let wait = Wait::at_most(limit).every(Duration::from_millis(20));
         while self.pods.uids().contains(uid) {
-            if Instant::now() > deadline {
-                bail!("the worker did not end");
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.pause("the worker did not end").await;
         }
         Ok(())
     }
