@@ -14,6 +14,7 @@ use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use daemon::health::DaemonStatus;
 use jiff::Timestamp;
+use keelson_api::names::PROXY_HEARTBEAT_PREFIX;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use crate::sync::RuleSyncStatus;
@@ -66,7 +67,7 @@ fn due_report(
 fn lease(node: &Node, report: &Report, period: Duration, now: Timestamp) -> Lease {
     let mut metadata = ObjectMeta {
         namespace: Some(NAMESPACE.to_owned()),
-        name: Some(format!("kube-proxy-{}", node.name())),
+        name: Some(format!("{PROXY_HEARTBEAT_PREFIX}{}", node.name())),
         labels: Some([(LABEL.to_owned(), "true".to_owned())].into()),
         owner_references: Some(vec![node.owner_reference(false)]),
         ..ObjectMeta::default()

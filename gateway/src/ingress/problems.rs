@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use api::ObjectKey;
+use keelson_api::names::TRAFFIC_LOSS_REASONS;
 use tenant_isolation::Rejection;
 
 use super::INVALID_SETTING;
@@ -27,7 +28,7 @@ impl IngressProblem {
 
     /// These events are repeated, because the diagnosis has no other sign of the problem.
     pub(crate) fn loses_traffic(&self) -> bool {
-        self.is_rejection() || ["AccessControl", "BadPattern", "HostNotAllowed", "HostTaken"].contains(&self.reason)
+        TRAFFIC_LOSS_REASONS.contains(&self.reason)
     }
 
     pub(crate) fn in_config_map(name: &str, message: String) -> Self {

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use client::{Cache, EventRecorder, EventType};
 use daemon::failure_log::FailureLog;
+use keelson_api::names::CONNECTION_DENIED_REASON;
 use netlink_packet_netfilter::nftables::{
     DataAttribute, ListAttribute, NfTablesMessage, SetElementAttribute, SetElementList, SetElementMessage,
 };
@@ -132,7 +133,7 @@ fn events_for<'a>(denial: &Denial, pods: &PodsByAddress<'a>) -> Vec<(&'a PolicyP
             PolicyDirection::Ingress => "its ingress",
         };
         let message = format!("Cannot connect to {server} on port {port}: no NetworkPolicy for {policies} allows it");
-        events.push((*client, "ConnectionDenied", message));
+        events.push((*client, CONNECTION_DENIED_REASON, message));
     }
     if denial.direction == PolicyDirection::Ingress
         && let Some(server) = pods.get(&denial.server)

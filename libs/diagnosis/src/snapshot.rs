@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use futures_util::{StreamExt, stream};
 use jiff::Timestamp;
+use keelson_api::names::CONNECTION_DENIED_REASON;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -224,7 +225,8 @@ impl Snapshot {
         let warnings = load_events(reader, "fieldSelector=type%3DWarning", now).await;
         // Only the card of an unhealthy pod shows them.
         let denials = if warnings.is_some() && has_unhealthy_pod {
-            load_events(reader, "fieldSelector=reason%3DConnectionDenied", now).await
+            let query = format!("fieldSelector=reason%3D{CONNECTION_DENIED_REASON}");
+            load_events(reader, &query, now).await
         } else {
             None
         };
@@ -372,7 +374,7 @@ impl Snapshot {
 }
 
 /// The recent events, or `None` if they cannot be read.
-async fn load_events(reader: &Reader<'_>, filter: &'static str, now: Timestamp) -> Option<KeptList<Warning>> {
+async fn load_events(reader: &Reader<'_>, filter: &str, now: Timestamp) -> Option<KeptList<Warning>> {
     let found = reader.memory().new_list();
     let mut keep = |text: &str| {
         let mut event: Warning = serde_json::from_str(text)?;

@@ -39,6 +39,22 @@ pub const PAUSE_IMAGE: &str = "keelson.dev/pause:1";
 /// The kubeconfig extension that lists all API servers.
 pub const SERVERS_EXTENSION: &str = "keelson.dev/servers";
 
+// Leases and events of kube-proxy and the gateway.
+
+/// The name of a kube-proxy's heartbeat Lease in `kube-system`, before its node's name.
+pub const PROXY_HEARTBEAT_PREFIX: &str = "kube-proxy-";
+/// The reason of an event on a pod whose connection a NetworkPolicy has denied.
+pub const CONNECTION_DENIED_REASON: &str = "ConnectionDenied";
+/// The reasons of events which say that some or all of an object's traffic is lost.
+pub const TRAFFIC_LOSS_REASONS: [&str; 6] = [
+    "HostTaken",
+    "HostNotAllowed",
+    "AccessControl",
+    "BadPattern",
+    "LimitExceeded",
+    "InternalError",
+];
+
 // Annotations of `kube-system`.
 
 /// Annotation that you set on the namespace `kube-system`: with any value, enforces the authorization of a

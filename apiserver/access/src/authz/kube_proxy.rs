@@ -1,11 +1,10 @@
 //! The permission of kube-proxy that RBAC cannot express: it may write its heartbeats in `kube-system`, but not the
 //! control plane's Leases beside them.
 
+use keelson_api::names::PROXY_HEARTBEAT_PREFIX;
 use types::access::{RequestAttributes, UserInfo};
 
 const USER: &str = "system:kube-proxy";
-/// Followed by the node name.
-const HEARTBEAT_PREFIX: &str = "kube-proxy-";
 
 pub fn is_kube_proxy(user: &UserInfo) -> bool {
     user.name == USER
@@ -13,7 +12,7 @@ pub fn is_kube_proxy(user: &UserInfo) -> bool {
 
 pub fn is_heartbeat(lease_name: &str) -> bool {
     lease_name
-        .strip_prefix(HEARTBEAT_PREFIX)
+        .strip_prefix(PROXY_HEARTBEAT_PREFIX)
         .is_some_and(|node| !node.is_empty())
 }
 

@@ -1,6 +1,7 @@
 //! Objects that the gateway or kube-proxy cannot use. An Ingress or NetworkPolicy has no condition for that, so these
 //! daemons say it in events.
 
+use keelson_api::names::TRAFFIC_LOSS_REASONS;
 use serde_json::Value;
 
 use crate::findings::Findings;
@@ -16,15 +17,6 @@ const KINDS: [&str; 6] = [
     "GRPCRoute",
     "NetworkPolicy",
     "Service",
-];
-/// With these, some or all of the object's traffic is lost.
-const REJECTIONS: [&str; 6] = [
-    "HostTaken",
-    "HostNotAllowed",
-    "AccessControl",
-    "BadPattern",
-    "LimitExceeded",
-    "InternalError",
 ];
 /// Other rules find these in the state, and so also see when they end.
 const SHOWN_BY_STATE: [&str; 3] = ["NoSuchBackend", "NoCertificate", super::services::BACKEND_UNREACHABLE];
@@ -51,7 +43,7 @@ fn from_events(snapshot: &Snapshot, object: &Value) -> Option<Problem> {
         let has_condition = object["kind"] == "Service" && event.reason == "LimitExceeded";
         event.is_from_data_plane() && !is_outdated && !has_condition && !SHOWN_BY_STATE.contains(&&*event.reason)
     };
-    let is_rejection = |event: &Warning| REJECTIONS.contains(&&*event.reason);
+    let is_rejection = |event: &Warning| TRAFFIC_LOSS_REASONS.contains(&&*event.reason);
     let event = snapshot
         .warning(object, |event| is_current(event) && is_rejection(event))
         .or_else(|| snapshot.warning(object, is_current))?;

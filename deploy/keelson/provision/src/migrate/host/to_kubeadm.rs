@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use diagnosis::Json;
+use keelson_api::names::PROXY_HEARTBEAT_PREFIX;
 use keelson_commands::member::MembershipClient;
 use keelson_commands::{backup, reset};
 use keelson_host::cluster::api::{ApiClient, status_code};
@@ -115,7 +116,7 @@ fn belongs_to_keelson(resource: &ApiResource, metadata: &Value) -> bool {
             is_in_scope && (name.starts_with("keelson:config") || is_default && name.starts_with("keelson:"))
         }
         ("", "secrets") => is_system && name.starts_with("keelson-config"),
-        ("coordination.k8s.io", "leases") => is_system && name.starts_with("kube-proxy-"),
+        ("coordination.k8s.io", "leases") => is_system && name.starts_with(PROXY_HEARTBEAT_PREFIX),
         ("certificates.k8s.io", "clustertrustbundles") => name.starts_with("kubernetes.io:kube-apiserver-serving:"),
         _ => false,
     };
