@@ -13,7 +13,9 @@ use api::{Object, ObjectKey};
 use client::Event;
 use keelson_api::names::LOCAL_PROVISIONER;
 use predicates::node::NodeLabelsRef;
-use predicates::volume::{capacity_bytes, class_of_claim, find_best_match, is_accessible_from, requested_bytes};
+use predicates::volume::{
+    capacity_bytes, class_of_claim, find_best_match, is_accessible_from, is_in_allowed_topologies, requested_bytes,
+};
 
 use crate::pod::PodInfo;
 
@@ -489,17 +491,5 @@ fn is_read_write_once_pod(claim: &PersistentVolumeClaim) -> bool {
 
 /// Whether this class can provision volumes for the node.
 fn can_provision(class: &StorageClass, node: NodeLabelsRef<'_>) -> bool {
-    let topologies = class.allowed_topologies.as_deref().unwrap_or_default();
-    let allows = |terms: &[api::core::v1::TopologySelectorLabelRequirement]| {
-        terms.iter().all(|term| {
-            node.labels
-                .get(&term.key)
-                .is_some_and(|value| term.values.contains(value))
-        })
-    };
-    class.provisioner != NO_PROVISIONER
-        && (topologies.is_empty()
-            || topologies
-                .iter()
-                .any(|topology| allows(topology.match_label_expressions.as_deref().unwrap_or_default())))
+    class.provisioner != NO_PROVISIONER && is_in_allowed_topologies(class, node)
 }

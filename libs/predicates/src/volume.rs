@@ -6,6 +6,7 @@ use api::Object;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use api::labels::Selector;
 use api::quantity::Quantity;
+use api::storage::v1::StorageClass;
 
 use crate::node::{NodeLabelsRef, any_matches};
 
@@ -40,6 +41,18 @@ pub fn class_of_volume(volume: &PersistentVolume) -> &str {
         .get(BETA_STORAGE_CLASS_ANNOTATION)
         .map(String::as_str);
     by_annotation.or(by_spec).unwrap_or_default()
+}
+
+/// Whether the `allowedTopologies` of a class include the node. A class without them allows every node.
+pub fn is_in_allowed_topologies(class: &StorageClass, node: NodeLabelsRef<'_>) -> bool {
+    let topologies = class.allowed_topologies.as_deref().unwrap_or_default();
+    topologies.is_empty()
+        || topologies.iter().any(|topology| {
+            topology.match_label_expressions.iter().flatten().all(|requirement| {
+                let label = node.labels.get(&requirement.key);
+                label.is_some_and(|label| requirement.values.contains(label))
+            })
+        })
 }
 
 /// A PVC's requested size in bytes.

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use api::core::v1::{Node, Pod, TopologySelectorLabelRequirement, TopologySelectorTerm};
+use api::core::v1::{Node, Pod};
 use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
+use predicates::node::NodeLabelsRef;
+use predicates::volume::is_in_allowed_topologies;
 
 use crate::moves::{ClusterObjects, check_replacement, claims_of, node_of};
 use crate::restore::{directory_on, is_ready};
@@ -137,7 +139,7 @@ impl Placement {
         let mut nodes: Vec<&Node> = self.objects.nodes.iter().map(Arc::as_ref).collect();
         nodes.retain(|node| {
             node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true))
-                && class.is_none_or(|class| is_in_topology(node, class))
+                && class.is_none_or(|class| is_in_allowed_topologies(class, NodeLabelsRef::from(*node)))
                 && directory_on(node, class).is_ok()
         });
         nodes.sort_by_cached_key(|node| {
@@ -196,16 +198,6 @@ fn will_run(pod: &Pod) -> bool {
 fn is_untainted(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.all(|taint| taint.effect == "PreferNoSchedule")
-}
-
-fn is_in_topology(node: &Node, class: &StorageClass) -> bool {
-    let is_met = |requirement: &TopologySelectorLabelRequirement| {
-        let label = node.labels().get(&requirement.key);
-        label.is_some_and(|label| requirement.values.contains(label))
-    };
-    let matches = |term: &TopologySelectorTerm| term.match_label_expressions.iter().flatten().all(is_met);
-    let topologies = class.allowed_topologies.as_deref().unwrap_or_default();
-    topologies.is_empty() || topologies.iter().any(matches)
 }
 
 #[cfg(test)]
