@@ -178,12 +178,12 @@ pub(crate) fn was_done_before(pod: &Pod, observed: &ObservedPod, deadline: Times
         let has_failed = observed
             .container(&container.name)
             .is_some_and(|seen| seen.exit_code != 0);
-        has_failed && !is_sidecar(container) && !should_run(spec, observed, container) && finished_in_time(container)
+        has_failed && !should_run(spec, observed, container) && finished_in_time(container)
     });
     init_failed || (all_containers_done(pod, observed) && spec.containers.iter().all(finished_in_time))
 }
 
-/// Whether a regular container is running or should be.
+/// Whether a container is running or should be, as a sidecar always should.
 fn should_run(spec: &PodSpec, observed: &ObservedPod, container: &Container) -> bool {
     let Some(seen) = observed.container(&container.name).filter(|seen| !seen.superseded) else {
         return true;
