@@ -1,5 +1,8 @@
 //! Rewrites a proxied target's links, in `Location` and in HTML, so that they point through the proxy. Pure except for
 //! the body stream.
+//!
+//! For the same job, lol_html 3.0 adds 16 crates with 44,000 lines to the build. Four of them are under the MPL, which
+//! `deny.toml` does not allow.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
