@@ -63,7 +63,7 @@ fn fit_error(nodes: usize, rejections: Rejections, crowded: Vec<String>) -> FitE
         rejected_by: rejections.values().map(|(by, _)| *by).collect(),
         reasons: rejections
             .into_iter()
-            .map(|(why, (_, count))| (why.into_owned(), count))
+            .map(|(why, (_, count))| (why.to_string(), count))
             .collect(),
         crowded,
     }

@@ -22,8 +22,35 @@ pub struct CycleContext<'a> {
     pub queries: &'a PodQueries,
 }
 
-/// A human-readable rejection reason.
-pub type Reason = Cow<'static, str>;
+/// Why a filter rejects a node. Only the reasons that `verdicts` treats specially have a variant.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    InsufficientCpu,
+    InsufficientMemory,
+    /// The pod does not tolerate the taint that accompanies a cordon.
+    CordonTaint,
+    Other(Cow<'static, str>),
+}
+
+impl<T: Into<Cow<'static, str>>> From<T> for Reason {
+    fn from(text: T) -> Self {
+        Self::Other(text.into())
+    }
+}
+
+impl std::fmt::Display for Reason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::InsufficientCpu => f.write_str("Insufficient cpu"),
+            Self::InsufficientMemory => f.write_str("Insufficient memory"),
+            Self::CordonTaint => write!(f, "node(s) had untolerated taint {{{CORDON_TAINT}: }}"),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+/// The taint that kube-controller-manager gives a cordoned node.
+pub(crate) const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reasons {

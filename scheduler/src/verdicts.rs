@@ -7,10 +7,10 @@ use std::sync::Arc;
 use api::quantity::Quantity;
 
 use crate::cluster::ClusterCache;
-use crate::framework::{CycleContext, Filter as _, FilterVerdict};
+use crate::framework::{CycleContext, Filter as _, FilterVerdict, Reason};
 use crate::isolate::isolate;
 use crate::node::NodeInfo;
-use crate::plugins::{CORDON_TAINT, NodeUnschedulable};
+use crate::plugins::NodeUnschedulable;
 use crate::pod::PodInfo;
 use crate::profile::SchedulingProfile;
 
@@ -70,8 +70,8 @@ fn explain_filters(cycle: CycleContext<'_>, profile: &SchedulingProfile, detail:
     let reports_cordons = checks
         .iter()
         .any(|(filter, _)| filter.name() == NodeUnschedulable.name());
-    let cordon_taint = format!("{{{CORDON_TAINT}: }}");
-    let (mut groups, mut fitting) = (BTreeMap::<String, RejectionGroup<'_>>::new(), 0);
+    let mut groups = BTreeMap::<Reason, RejectionGroup<'_>>::new();
+    let mut fitting = 0;
     for node in nodes {
         let mut reasons = BTreeSet::new();
         for (filter, check) in &checks {
@@ -80,13 +80,13 @@ fn explain_filters(cycle: CycleContext<'_>, profile: &SchedulingProfile, detail:
             };
             for why in why {
                 // One `kubectl uncordon` removes both reasons.
-                if reports_cordons && node.is_unschedulable && why.ends_with(&cordon_taint) {
+                if reports_cordons && node.is_unschedulable && why == Reason::CordonTaint {
                     continue;
                 }
-                let group = groups.entry(why.clone().into_owned()).or_default();
+                let group = groups.entry(why.clone()).or_default();
                 (group.plugin, group.remedy) = (filter.name(), filter.remedy());
                 group.nodes.push(node);
-                reasons.insert(why.into_owned());
+                reasons.insert(why);
             }
         }
         fitting += usize::from(reasons.is_empty());
@@ -98,7 +98,12 @@ fn explain_filters(cycle: CycleContext<'_>, profile: &SchedulingProfile, detail:
     }
     let mut groups: Vec<_> = groups.into_iter().collect();
     // Sort the groups whose fix would help most first.
-    groups.sort_by_key(|(_, group)| std::cmp::Reverse((group.alone.len(), group.nodes.len())));
+    groups.sort_by_cached_key(|(why, group)| {
+        (
+            std::cmp::Reverse((group.alone.len(), group.nodes.len())),
+            why.to_string(),
+        )
+    });
     let mut text = format!("{} fits on {fitting} of {} nodes.\n", pod.key, nodes.len());
     if !groups.is_empty() {
         text += "\n  NODES  ONLY THIS  REASON\n";
@@ -145,12 +150,12 @@ fn names(nodes: &[&NodeInfo]) -> String {
 }
 
 /// Describes the node with the most of the insufficient resource left.
-fn describe_headroom(why: &str, pod: &PodInfo, nodes: &[&NodeInfo]) -> String {
+fn describe_headroom(why: &Reason, pod: &PodInfo, nodes: &[&NodeInfo]) -> String {
     let (wanted, left): (i64, fn(&NodeInfo) -> i64) = match why {
-        "Insufficient cpu" => (pod.requests.milli_cpu, |node| {
+        Reason::InsufficientCpu => (pod.requests.milli_cpu, |node| {
             node.allocatable.milli_cpu - node.requested.milli_cpu
         }),
-        "Insufficient memory" => (pod.requests.memory, |node| {
+        Reason::InsufficientMemory => (pod.requests.memory, |node| {
             node.allocatable.memory - node.requested.memory
         }),
         _ => return String::new(),
@@ -163,7 +168,7 @@ fn describe_headroom(why: &str, pod: &PodInfo, nodes: &[&NodeInfo]) -> String {
         return String::new();
     };
     let amount = |number: i64| match why {
-        "Insufficient cpu" => Quantity::milli(number).to_string(),
+        Reason::InsufficientCpu => Quantity::milli(number).to_string(),
         _ => Quantity::bytes(number.max(0).unsigned_abs()).to_string(),
     };
     format!(
@@ -177,6 +182,7 @@ fn describe_headroom(why: &str, pod: &PodInfo, nodes: &[&NodeInfo]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::framework::CORDON_TAINT;
     use crate::testing::{node, pod};
 
     #[test]

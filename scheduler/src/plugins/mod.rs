@@ -26,7 +26,6 @@ pub use node_affinity::{EnforcedAffinity, NodeAffinity};
 pub use node_declared_features::NodeDeclaredFeatures;
 pub use node_name::NodeName;
 pub use node_ports::NodePorts;
-pub(crate) use node_unschedulable::CORDON_TAINT;
 pub use node_unschedulable::NodeUnschedulable;
 pub use resources_fit::ResourcesFit;
 pub use scoring::{AllocationStrategy, ResourceScoring};

@@ -3,12 +3,9 @@
 use predicates::node::tolerates;
 
 use crate::cluster::ClusterCache;
-use crate::framework::{ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};
+use crate::framework::{CORDON_TAINT, ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
-
-/// The taint that kube-controller-manager gives a cordoned node.
-pub(crate) const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 
 #[derive(Debug)]
 pub struct NodeUnschedulable;

@@ -145,8 +145,8 @@ impl NodeCheck for ResourcesFitCheck<'_> {
 
 fn insufficient(name: &str) -> Reason {
     match name {
-        "cpu" => "Insufficient cpu".into(),
-        "memory" => "Insufficient memory".into(),
+        "cpu" => Reason::InsufficientCpu,
+        "memory" => Reason::InsufficientMemory,
         _ => format!("Insufficient {name}").into(),
     }
 }
@@ -211,21 +211,21 @@ mod tests {
             (pod("p").cpu("500m").memory("1Gi").info(), FilterVerdict::Fits),
             (
                 pod("p").cpu("501m").info(),
-                FilterVerdict::Unschedulable("Insufficient cpu".into()),
+                FilterVerdict::Unschedulable(Reason::InsufficientCpu.into()),
             ),
             (
                 pod("p").cpu("3").info(),
-                FilterVerdict::Unresolvable("Insufficient cpu".into()),
+                FilterVerdict::Unresolvable(Reason::InsufficientCpu.into()),
             ),
             (
                 pod("p").cpu("1").memory("1.5Gi").info(),
                 FilterVerdict::Unresolvable(
-                    Reasons::collect(["Insufficient cpu".into(), "Insufficient memory".into()]).unwrap(),
+                    Reasons::collect([Reason::InsufficientCpu, Reason::InsufficientMemory]).unwrap(),
                 ),
             ),
             (
                 pod("p").memory("2Gi").info(),
-                FilterVerdict::Unresolvable("Insufficient memory".into()),
+                FilterVerdict::Unresolvable(Reason::InsufficientMemory.into()),
             ),
             (
                 pod("p").request("example.com/gpu", "1").info(),

@@ -3,11 +3,10 @@
 use api::core::v1::{Taint, Toleration};
 use predicates::node::tolerates;
 
-use super::CORDON_TAINT;
 use crate::cluster::ClusterCache;
 use crate::framework::{
-    ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck, NodeScore, Scorer,
-    normalize_to_highest,
+    CORDON_TAINT, ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck, NodeScore, Reason,
+    Scorer, normalize_to_highest,
 };
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
@@ -56,15 +55,15 @@ impl NodeCheck for Tolerations<'_> {
         // NodeUnschedulable reports a cordon, so its taint should not hide another.
         match untolerated.min_by_key(|taint| node.is_unschedulable && taint.key == CORDON_TAINT) {
             None => FilterVerdict::Fits,
-            Some(taint) => FilterVerdict::Unresolvable(
-                format!(
-                    "node(s) had untolerated taint {{{}: {}}}",
-                    taint.key,
-                    taint.value.as_deref().unwrap_or("")
-                )
-                .into(),
-            ),
+            Some(taint) => FilterVerdict::Unresolvable(untolerated_reason(taint).into()),
         }
+    }
+}
+
+fn untolerated_reason(taint: &Taint) -> Reason {
+    match (taint.key.as_str(), taint.value.as_deref().unwrap_or("")) {
+        (CORDON_TAINT, "") => Reason::CordonTaint,
+        (key, value) => format!("node(s) had untolerated taint {{{key}: {value}}}").into(),
     }
 }
 
