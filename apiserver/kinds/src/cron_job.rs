@@ -1,7 +1,7 @@
 //! CronJobs.
 
-use api::At;
 use api::enums::values;
+use api::{At, WaivableRule};
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 use time_formats::Schedule;
@@ -122,7 +122,9 @@ fn schedule(spec: &FieldCursor<'_>, errors: &mut ErrorList) {
         schedule.invalid(errors, fault);
     }
     if schedule.str().contains("TZ") {
-        schedule.invalid(errors, ZONE_IN_SCHEDULE);
+        errors.for_rule(WaivableRule::ZoneInSchedule, |errors| {
+            schedule.invalid(errors, ZONE_IN_SCHEDULE)
+        });
     }
 }
 
@@ -131,7 +133,7 @@ fn update(root: &FieldCursor<'_>, old: &Value, errors: &mut ErrorList) {
     let spec = root.get("spec");
     let had = text(old, "/spec/schedule").contains("TZ");
     if had {
-        errors.retain(|e| !(e.field == "spec.schedule" && e.detail == ZONE_IN_SCHEDULE));
+        errors.retain(|error| error.rule != Some(WaivableRule::ZoneInSchedule));
         if spec.get("timeZone").exists() && spec.get("schedule").str().contains("TZ") {
             spec.get("schedule").invalid(errors, ZONE_TWICE);
         }

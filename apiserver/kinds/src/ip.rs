@@ -3,8 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use api::FieldError;
 use api::features::Feature;
+use api::{FieldError, WaivableRule};
 use types::field::{ErrorList, FieldCursor};
 
 const NO_IP: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
@@ -84,19 +84,24 @@ pub(crate) fn is_strict() -> bool {
 }
 
 pub(crate) fn is_strict_error(error: &FieldError) -> bool {
-    [LEADING_ZEROS, CIDR_LEADING_ZEROS, MAPPED, CIDR_MAPPED, HOST_BITS].contains(&error.detail.as_str())
-        || error.detail.starts_with("must be in canonical form")
+    error.rule == Some(WaivableRule::StrictAddress)
+}
+
+fn report_ambiguous(field: &FieldCursor<'_>, errors: &mut ErrorList, detail: &str) {
+    errors.for_rule(WaivableRule::StrictAddress, |errors| {
+        field.invalid_as(errors, field.str(), detail)
+    });
 }
 
 pub(crate) fn ip(field: &FieldCursor<'_>, errors: &mut ErrorList) {
     let text = field.str();
     let fault = match parse(text) {
-        None => NO_IP,
+        None => return field.invalid_as(errors, text, NO_IP),
         Some(_) if is_strict() && text.parse::<IpAddr>().is_err() => LEADING_ZEROS,
         Some(_) if is_strict() && is_mapped(text) => MAPPED,
         Some(_) => return,
     };
-    field.invalid_as(errors, text, fault);
+    report_ambiguous(field, errors, fault);
 }
 
 /// Validates a network.
@@ -104,14 +109,14 @@ pub(crate) fn cidr(field: &FieldCursor<'_>, errors: &mut ErrorList) {
     let text = field.str();
     let (written, prefix) = text.split_once('/').unwrap_or_default();
     let fault = match parse_cidr(text) {
-        None => NO_CIDR,
+        None => return field.invalid_as(errors, text, NO_CIDR),
         Some(_) if !is_strict() => return,
         Some((_, length)) if written.parse::<IpAddr>().is_err() || length.to_string() != prefix => CIDR_LEADING_ZEROS,
         Some(_) if is_mapped(written) => CIDR_MAPPED,
         Some((address, length)) if network(address, length) != address => HOST_BITS,
         Some(_) => return,
     };
-    field.invalid_as(errors, text, fault);
+    report_ambiguous(field, errors, fault);
 }
 
 /// Validates the address of an interface with the length of its network's prefix.
@@ -126,12 +131,12 @@ pub(crate) fn canonical_ip(field: &FieldCursor<'_>, errors: &mut ErrorList) {
     match parse(field.str()) {
         None => field.invalid_as(errors, field.str(), NO_IP),
         Some(_) if is_mapped(field.str()) => {
-            field.invalid_as(errors, field.str(), MAPPED);
+            report_ambiguous(field, errors, MAPPED);
         }
-        Some(ip) if ip.to_string() != field.str() => field.invalid_as(
+        Some(ip) if ip.to_string() != field.str() => report_ambiguous(
+            field,
             errors,
-            field.str(),
-            format!("must be in canonical form ({:?})", ip.to_string()),
+            &format!("must be in canonical form ({:?})", ip.to_string()),
         ),
         Some(_) => {}
     }
@@ -144,11 +149,7 @@ pub(crate) fn canonical_cidr(field: &FieldCursor<'_>, errors: &mut ErrorList) {
     };
     let canonical = format!("{}/{length}", network(address, length));
     if canonical != field.str() {
-        field.invalid_as(
-            errors,
-            field.str(),
-            format!("must be in canonical form ({canonical:?})"),
-        );
+        report_ambiguous(field, errors, &format!("must be in canonical form ({canonical:?})"));
     }
 }
 

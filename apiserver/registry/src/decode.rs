@@ -73,14 +73,13 @@ pub fn decode(
         Some(custom) => check_custom_type(expected, custom, &value)?,
         None => check_type(expected, text("apiVersion"), text("kind"))?,
     }
+    let yaml_lines = if encoding == Encoding::Yaml { faults.len() } else { 0 };
     let is_unchecked = strict && (encoding == Encoding::Yaml || expected.custom.is_some());
     let object = try_normalize(expected, value, is_unchecked.then_some(&mut faults));
     let object = object.map_err(|error| decode_error(expected, error))?;
     if validation == FieldValidation::Strict && !faults.is_empty() {
-        return Err(decode_error(
-            expected,
-            strict_error(&faults, encoding == Encoding::Yaml),
-        ));
+        let (lines, others) = faults.split_at(yaml_lines);
+        return Err(decode_error(expected, strict_error(lines, others)));
     }
     Ok((object, faults))
 }
@@ -106,14 +105,9 @@ fn check_custom_type(expected: ExpectedType<'_>, custom: &CustomStrategy, value:
     Ok(())
 }
 
-/// Joins all errors into one message, with YAML errors on their own lines.
-pub fn strict_error(faults: &[String], yaml: bool) -> String {
-    let lines = faults
-        .iter()
-        .take_while(|fault| yaml && fault.starts_with("line "))
-        .count();
-    let (lines, others) = faults.split_at(lines);
-    let lines = (!lines.is_empty()).then(|| yaml_error(lines));
+/// Joins all errors into one message, with the YAML parser's on their own lines.
+pub fn strict_error(yaml_lines: &[String], others: &[String]) -> String {
+    let lines = (!yaml_lines.is_empty()).then(|| yaml_error(yaml_lines));
     let all: Vec<String> = lines.into_iter().chain(others.iter().cloned()).collect();
     format!("strict decoding error: {}", all.join(", "))
 }

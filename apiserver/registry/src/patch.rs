@@ -152,7 +152,7 @@ impl ParsedPatch {
             faults.unwrap_or_default(),
         );
         if validation == FieldValidation::Strict && !faults.is_empty() {
-            return Err(blame(decode::strict_error(&faults, false)));
+            return Err(blame(decode::strict_error(&[], &faults)));
         }
         Ok((normal, faults))
     }
@@ -178,11 +178,11 @@ fn patch_error_to_api_error(error: api::patch::Error) -> Error {
         api::patch::Error::Malformed(why) => Error::bad_request(why),
         api::patch::Error::TooManyOperations(_) => Error::too_large(error),
         // Upstream does not report the reason. A limit is named, because the patch does not show it.
-        api::patch::Error::Inapplicable(why) | api::patch::Error::TestFailed(why) => {
-            tracing::debug!(%why, "patch does not apply");
+        api::patch::Error::Inapplicable(_) | api::patch::Error::TestFailed(_) | api::patch::Error::CopyLimit(_) => {
+            tracing::debug!(why = %error, "patch does not apply");
             let mut message = "the server rejected our request due to an error in our request".to_owned();
-            if let Some(limit) = why.find("Unable to complete the copy") {
-                message = format!("{message}: {}", &why[limit..]);
+            if matches!(error, api::patch::Error::CopyLimit(_)) {
+                message = format!("{message}: {error}");
             }
             Error {
                 code: 422,

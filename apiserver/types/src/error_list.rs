@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use api::{FieldError, FieldErrorKind};
+use api::{FieldError, FieldErrorKind, WaivableRule};
 
 const MAX_ERRORS: usize = 1_000;
 /// No more errors are added once the list reaches this size.
@@ -42,6 +42,16 @@ impl ErrorList {
         self.all.push(error);
     }
 
+    /// Marks the errors that `report` adds as those of `rule`.
+    pub fn for_rule(&mut self, rule: WaivableRule, report: impl FnOnce(&mut Self)) {
+        let before = self.all.len();
+        report(self);
+        let without_marker = self.all.len() - usize::from(self.is_cut);
+        for error in self.all.iter_mut().take(without_marker).skip(before) {
+            error.rule = Some(rule);
+        }
+    }
+
     /// Drops the errors for which `keep` is false. The truncation marker always stays.
     pub fn retain(&mut self, keep: impl FnMut(&FieldError) -> bool) {
         let more = self.all.pop_if(|_| self.is_cut);
@@ -60,6 +70,7 @@ fn truncation_error() -> FieldError {
         field: "<nil>".to_owned(),
         bad_value: None,
         detail: "further errors are omitted; fix these first".to_owned(),
+        rule: None,
     }
 }
 
@@ -108,6 +119,17 @@ impl From<ErrorList> for Vec<FieldError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rule_marks_neither_earlier_errors_nor_the_truncation() {
+        let error = || FieldError::invalid("a", "b", "c");
+        let mut errors = ErrorList::from_iter([error()]);
+        errors.for_rule(WaivableRule::FeatureGate, |errors| {
+            errors.extend(std::iter::repeat_with(error))
+        });
+        let unmarked = errors.iter().filter(|error| error.rule.is_none());
+        assert_eq!(Vec::from_iter(unmarked), [&error(), &truncation_error()]);
+    }
 
     fn error_with_value_size(bytes: usize) -> FieldError {
         FieldError::invalid("a", "x".repeat(bytes), "")

@@ -160,6 +160,7 @@ impl<'a> FieldCursor<'a> {
             field: self.to_string(),
             bad_value: bad.cloned(),
             detail,
+            rule: None,
         });
     }
 

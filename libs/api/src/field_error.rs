@@ -63,6 +63,19 @@ impl FieldErrorKind {
     }
 }
 
+/// A validation rule whose errors some requests ignore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaivableRule {
+    /// An address must be unambiguous. An update may keep a stored one.
+    StrictAddress,
+    /// Another rule that depends on a feature gate. An update may keep a stored value.
+    FeatureGate,
+    /// Only a static manifest may have this name.
+    ReservedName,
+    /// Only a CronJob that already has a time zone in its schedule may have one.
+    ZoneInSchedule,
+}
+
 /// A validation error of one field.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldError {
@@ -73,6 +86,8 @@ pub struct FieldError {
     pub bad_value: Option<Value>,
     /// Describes the expected value; may be empty.
     pub detail: String,
+    /// Not shown to clients.
+    pub rule: Option<WaivableRule>,
 }
 
 impl FieldError {
@@ -87,6 +102,7 @@ impl FieldError {
             field: field.into(),
             bad_value,
             detail: detail.into(),
+            rule: None,
         }
     }
 

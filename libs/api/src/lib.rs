@@ -23,7 +23,7 @@ pub mod resources;
 pub use custom::CustomKind;
 pub use error::Error;
 pub use features;
-pub use field_error::{FieldError, FieldErrorKind};
+pub use field_error::{FieldError, FieldErrorKind, WaivableRule};
 pub use groups::*;
 pub use gvk::{GroupKind, GroupResource, GroupVersionResource, join_api_version, split_api_version};
 pub use k8s_openapi;

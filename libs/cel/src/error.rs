@@ -52,6 +52,8 @@ fn show(source: &str, issue: &Issue) -> String {
 pub enum Error {
     /// An error of the language, such as `no such key: x`. `&&`, `||` and the macros made of them may absorb it.
     Value(String),
+    /// The arguments have the wrong types. Holds the call, as `name(types)`, if it is known. Absorbed like `Value`.
+    NoSuchOverload(Option<Box<str>>),
     /// The cost limit is exceeded.
     Cost,
     /// The evaluation does more work or allocates more memory than its cost allows.
@@ -66,6 +68,8 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::Value(text) => f.write_str(text),
+            Error::NoSuchOverload(None) => f.write_str("no such overload"),
+            Error::NoSuchOverload(Some(call)) => write!(f, "no such overload: {call}"),
             Error::Cost | Error::Resources => f.write_str("operation cancelled: actual cost limit exceeded"),
             Error::Undecided(_) => f.write_str("authorization check not answered"),
         }
@@ -83,12 +87,12 @@ impl Error {
     }
 
     pub(crate) fn no_such_overload() -> Self {
-        Error::Value("no such overload".into())
+        Error::NoSuchOverload(None)
     }
 
     /// Whether `&&`, `||` and the macros may absorb it.
     pub(crate) fn is_absorbable(&self) -> bool {
-        matches!(self, Error::Value(_))
+        matches!(self, Error::Value(_) | Error::NoSuchOverload(_))
     }
 
     /// Whether a limit was hit: later expressions of the same request fail too.

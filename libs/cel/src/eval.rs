@@ -240,9 +240,7 @@ impl<'a> Evaluator<'a, '_, '_, '_> {
             self.fuel.charge(price)?;
         }
         match result {
-            Err(Error::Value(text)) if text == "no such overload" && !is_operator(name) => {
-                Err(no_overload(name, values))
-            }
+            Err(Error::NoSuchOverload(None)) if !is_operator(name) => Err(no_overload(name, values)),
             result => result,
         }
     }

@@ -172,8 +172,8 @@ impl<'a> Lazy<'a> for EvaluationState<'a> {
         let outcome = match outcome {
             Err(error @ Error::Undecided(_)) => return Err(error),
             _ if !self.spend(fuel.cost()) => Err(Error::Cost),
-            Err(Error::Value(text)) => Err(Error::value(format!(
-                "composited variable {name:?} fails to evaluate: {text}"
+            Err(error @ (Error::Value(_) | Error::NoSuchOverload(_))) => Err(Error::value(format!(
+                "composited variable {name:?} fails to evaluate: {error}"
             ))),
             other => other,
         };

@@ -305,7 +305,7 @@ impl MutationPass<'_> {
             Vec::new()
         };
         if !unknown.is_empty() {
-            return Err(server(strict_error(&unknown, false)));
+            return Err(server(strict_error(&[], &unknown)));
         }
         let taken = form.convert_back(self.cx, self.requested, &changed, object).await;
         let mut new = taken.map_err(|error| match is_patch {

@@ -76,9 +76,7 @@ fn type_error(
         declare(&mut uses, text(variable, "/name"), &expression);
     }
     let uses = if message { for_messages(&uses) } else { uses };
-    let expression = CompiledExpression::new(source, &uses, &[]);
-    let why = expression.compile_error()?;
-    Some(why.strip_prefix("compilation failed: ").unwrap_or(why).to_owned())
+    uses.env().compile(source).err().map(|error| error.to_string())
 }
 
 fn type_of(kind: &ServedResource) -> Type {

@@ -222,7 +222,7 @@ impl RuleRun {
             )));
             return Err(StopEvaluation);
         }
-        let detail = if text.starts_with("no such overload") {
+        let detail = if matches!(why, cel::Error::NoSuchOverload(_)) {
             format!(
                 "'{text}': call arguments did not match a supported operator, function or macro signature for rule: {shown}"
             )

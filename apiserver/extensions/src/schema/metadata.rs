@@ -19,13 +19,7 @@ pub(crate) fn normalize(metadata: &mut Value) -> Result<Vec<String>, codec::Erro
         return Ok(Vec::new());
     };
     let whole = Value::from_iter([("metadata", metadata.take())]);
-    let unknown = codec::unknown_fields(message, &whole)
-        .into_iter()
-        .map(|fault| match fault.strip_prefix("unknown field \"") {
-            Some(rest) => rest.trim_end_matches('"').to_owned(),
-            None => fault,
-        })
-        .collect();
+    let unknown = codec::unknown_field_paths(message, &whole);
     let mut whole = codec::normalize(message, whole)?;
     *metadata = whole.get_mut("metadata").map_or_else(|| json!({}), Value::take);
     Ok(unknown)

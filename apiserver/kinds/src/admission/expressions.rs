@@ -29,7 +29,7 @@ pub struct OptionalVariables {
 }
 
 impl OptionalVariables {
-    fn env(&self) -> Env {
+    pub fn env(&self) -> Env {
         let (object, params) = self.types.clone().unwrap_or_default();
         let mut env = Env::new()
             .with("object", object.clone())

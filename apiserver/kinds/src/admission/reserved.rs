@@ -1,7 +1,7 @@
 //! Names and resources that webhook configurations and policies in the API should not use.
 
-use api::FieldError;
 use api::features::Feature;
+use api::{FieldError, WaivableRule};
 use types::field::{ErrorList, FieldCursor};
 
 /// Ends the name of every object in a `staticManifestsDir`.
@@ -25,7 +25,7 @@ pub fn is_review(group: &str, resource: &str) -> bool {
 }
 
 pub fn is_reserved_name_error(error: &FieldError) -> bool {
-    error.detail == RESERVED_NAME
+    error.rule == Some(WaivableRule::ReservedName)
 }
 
 /// Released versions accept the suffix, so it is refused only if the operator asks for it.
@@ -33,7 +33,7 @@ pub(super) fn validate_name(root: &FieldCursor<'_>, errors: &mut ErrorList) {
     let metadata = root.get("metadata");
     let name = metadata.get("name");
     if name.str().ends_with(STATIC_SUFFIX) && Feature::ManifestBasedAdmissionControlConfig.enabled_explicitly() {
-        name.invalid(errors, RESERVED_NAME);
+        errors.for_rule(WaivableRule::ReservedName, |errors| name.invalid(errors, RESERVED_NAME));
     }
 }
 

@@ -145,6 +145,7 @@ fn conditions(change: &StatusChange<'_>, status: &FieldCursor<'_>, spec: &FieldC
             field: field_path.clone(),
             bad_value: None,
             detail: (*detail).to_owned(),
+            rule: None,
         });
     }
 }

@@ -202,6 +202,7 @@ fn invalid_without_value(field: &FieldCursor<'_>, detail: &str, errors: &mut Err
         field: field.to_string(),
         bad_value: None,
         detail: detail.to_owned(),
+        rule: None,
     });
 }
 

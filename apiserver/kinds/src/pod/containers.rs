@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use api::enums::values;
 use api::features::Feature;
-use api::{FieldError, names};
+use api::{FieldError, WaivableRule, names};
 use serde_json::Value;
 use types::field::{ErrorList, FieldCursor};
 
@@ -74,7 +74,9 @@ pub(crate) fn all(spec: &FieldCursor<'_>, around: &PodContext<'_>, errors: &mut 
         common(&c, around, errors);
         let rules = c.get("restartPolicyRules");
         if is_sidecar(c.value) && !rules.is_empty() && !Feature::RestartAllContainersOnContainerExits.enabled() {
-            rules.forbidden(errors, SIDECAR_RULES);
+            errors.for_rule(WaivableRule::FeatureGate, |errors| {
+                rules.forbidden(errors, SIDECAR_RULES)
+            });
         } else {
             restart(&c, errors);
         }
@@ -100,7 +102,9 @@ fn init_only(c: &FieldCursor<'_>, grace: Option<i64>, errors: &mut ErrorList) {
     }
     // Released versions accept this, so it is only a warning by default.
     if Feature::InPlacePodVerticalScalingInitContainers.enabled_explicitly() {
-        restarts_on_resize(c, &mut |policy| policy.invalid(errors, INIT_RESTART_ON_RESIZE));
+        errors.for_rule(WaivableRule::FeatureGate, |errors| {
+            restarts_on_resize(c, &mut |policy| policy.invalid(errors, INIT_RESTART_ON_RESIZE));
+        });
     }
     for name in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
         if c.get(name).exists() {
@@ -122,7 +126,7 @@ pub(super) fn restarts_on_resize(c: &FieldCursor<'_>, visit: &mut dyn FnMut(&Fie
 }
 
 pub(crate) fn is_gated_error(error: &FieldError) -> bool {
-    [SIDECAR_RULES, INIT_RESTART_ON_RESIZE].contains(&error.detail.as_str())
+    error.rule == Some(WaivableRule::FeatureGate)
         || error.field.ends_with(".action") && error.bad_value.as_ref().is_some_and(|action| action == RESTART_ALL)
 }
 

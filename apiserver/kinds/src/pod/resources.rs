@@ -143,6 +143,7 @@ fn claim_names(list: &FieldCursor<'_>, declared: Option<&BTreeSet<&str>>, errors
                 field: claim.to_string(),
                 bad_value: Some(name.into()),
                 detail: format!("must be one of the names in pod.spec.resourceClaims{rest}"),
+                rule: None,
             });
         }
     }

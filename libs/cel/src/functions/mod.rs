@@ -305,7 +305,7 @@ fn traversal(value: &Value<'_>, fuel: &mut Fuel<'_>) -> Result<u64, Error> {
 /// `no such overload: name(types)`.
 pub(crate) fn no_overload(name: &str, args: &[Value<'_>]) -> Error {
     let types: Vec<String> = args.iter().map(|arg| arg.type_name().to_string()).collect();
-    Error::value(format!("no such overload: {name}({})", types.join(", ")))
+    Error::NoSuchOverload(Some(format!("{name}({})", types.join(", ")).into()))
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub use numbers::whole_numbers;
 pub use proto_read::{proto_to_json, proto_to_packed_value, proto_to_value};
 pub use proto_write::value_to_proto;
 pub(crate) use unknown::is_known;
-pub use unknown::{prune_unknown, unknown_fields};
+pub use unknown::{prune_unknown, unknown_field_paths, unknown_fields};
 pub use yaml::{no_break_space_hint, parse_yaml, parse_yaml_documents, parse_yaml_strict, to_yaml, yaml_duplicates};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

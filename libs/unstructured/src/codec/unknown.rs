@@ -9,6 +9,12 @@ const MAX_UNKNOWN_FIELDS: usize = 100;
 
 /// Reports the fields that are not in the schema: `unknown field "spec.foo"`.
 pub fn unknown_fields(message: &'static Message, value: &Value) -> Vec<String> {
+    let paths = unknown_field_paths(message, value);
+    paths.iter().map(|path| format!("unknown field {path:?}")).collect()
+}
+
+/// The paths of the fields that are not in the schema: `spec.foo`.
+pub fn unknown_field_paths(message: &'static Message, value: &Value) -> Vec<String> {
     let mut found = Vec::new();
     if let Value::Object(members) = value {
         walk(message, members, &JsonPath::Root, &mut found);
@@ -49,7 +55,7 @@ fn walk(message: &'static Message, members: &Map<String, Value>, prefix: &JsonPa
         let path = JsonPath::Field(prefix, key);
         match message.field(key) {
             None if is_known(message, key) => {}
-            None => found.push(format!("unknown field {:?}", path.to_string())),
+            None => found.push(path.to_string()),
             Some(field) => match (field.ty, value) {
                 (FieldType::Map(inner), Value::Object(entries)) => {
                     let FieldType::Message(inner) = inner else { continue };

@@ -17,11 +17,7 @@ pub fn json_patch(document: &Value, patch: &[u8]) -> Result<Value, Error> {
     let mut result = document.clone();
     let mut copied = CopyBudget::default();
     for operation in operations {
-        let fault = match operation {
-            Operation::Test { .. } => Error::TestFailed,
-            _ => Error::Inapplicable,
-        };
-        operation.apply(&mut result, &mut copied).map_err(fault)?;
+        operation.apply(&mut result, &mut copied)?;
     }
     Ok(result)
 }
@@ -34,19 +30,19 @@ struct CopyBudget {
 }
 
 impl CopyBudget {
-    fn add(&mut self, value: &Value) -> Result<(), String> {
+    fn add(&mut self, value: &Value) -> Result<(), Error> {
         self.bytes += length(value);
         self.objects += objects(value);
         if self.bytes > MAX_COPIED_BYTES {
-            return Err(format!(
-                "Unable to complete the copy, the accumulated size increase of copy is {}, exceeding the limit {MAX_COPIED_BYTES}",
+            return Err(Error::CopyLimit(format!(
+                "the accumulated size increase of copy is {}, exceeding the limit {MAX_COPIED_BYTES}",
                 self.bytes
-            ));
+            )));
         }
         if self.objects > MAX_COPIED_OBJECTS {
-            return Err(format!(
-                "Unable to complete the copy, more than {MAX_COPIED_OBJECTS} objects are copied"
-            ));
+            return Err(Error::CopyLimit(format!(
+                "more than {MAX_COPIED_OBJECTS} objects are copied"
+            )));
         }
         Ok(())
     }
@@ -131,7 +127,7 @@ impl<'a> Operation<'a> {
         })
     }
 
-    fn apply(self, document: &mut Value, copied: &mut CopyBudget) -> Result<(), String> {
+    fn apply(self, document: &mut Value, copied: &mut CopyBudget) -> Result<(), Error> {
         match self {
             Operation::Add { path, value } => add(document, &path, value.clone(), "add"),
             Operation::Remove { path } => remove(document, &path, "remove").map(drop),
@@ -150,10 +146,10 @@ impl<'a> Operation<'a> {
             Operation::Move { from, path } => {
                 let is_inside = path.parts.len() > from.parts.len() && path.parts.starts_with(&from.parts);
                 if is_inside {
-                    return Err(format!(
+                    return Err(Error::Inapplicable(format!(
                         "move operation does not apply: {} is inside of {}",
                         path.text, from.text
-                    ));
+                    )));
                 }
                 let value = remove(document, &from, "move")?;
                 add(document, &path, value, "move")
@@ -167,7 +163,10 @@ impl<'a> Operation<'a> {
             Operation::Test { path, value } => match find(document, &path) {
                 Some(found) if found == value => Ok(()),
                 None if value.is_null() => Ok(()),
-                _ => Err(format!("testing value {} failed: test failed", path.text)),
+                _ => Err(Error::TestFailed(format!(
+                    "testing value {} failed: test failed",
+                    path.text
+                ))),
             },
         }
     }
@@ -192,11 +191,11 @@ fn length(value: &Value) -> usize {
     count.0
 }
 
-fn missing(operation: &str, path: &JsonPointer<'_>) -> String {
-    format!(
+fn missing(operation: &str, path: &JsonPointer<'_>) -> Error {
+    Error::Inapplicable(format!(
         "{operation} operation does not apply: doc is missing path: {:?}: missing value",
         path.text
-    )
+    ))
 }
 
 fn find<'v>(document: &'v Value, path: &JsonPointer<'_>) -> Option<&'v Value> {
@@ -244,7 +243,7 @@ fn parent<'v, 'p>(document: &'v mut Value, path: &'p JsonPointer<'_>) -> Option<
     }
 }
 
-fn add(document: &mut Value, path: &JsonPointer<'_>, value: Value, operation: &str) -> Result<(), String> {
+fn add(document: &mut Value, path: &JsonPointer<'_>, value: Value, operation: &str) -> Result<(), Error> {
     if path.parts.is_empty() {
         *document = value;
         return Ok(());
@@ -258,10 +257,10 @@ fn add(document: &mut Value, path: &JsonPointer<'_>, value: Value, operation: &s
             // The position after the last item is valid too.
             let at = index(part, items.len() + 1);
             let at = at.ok_or_else(|| {
-                format!(
+                Error::Inapplicable(format!(
                     "{operation} operation does not apply: doc is missing path: {:?}: invalid index referenced",
                     path.text
-                )
+                ))
             })?;
             items.insert(at, value);
         }
@@ -269,7 +268,7 @@ fn add(document: &mut Value, path: &JsonPointer<'_>, value: Value, operation: &s
     Ok(())
 }
 
-fn remove(document: &mut Value, path: &JsonPointer<'_>, operation: &str) -> Result<Value, String> {
+fn remove(document: &mut Value, path: &JsonPointer<'_>, operation: &str) -> Result<Value, Error> {
     if path.parts.is_empty() {
         return Ok(std::mem::take(document));
     }
@@ -429,7 +428,7 @@ mod tests {
         );
         let doubling = Value::Array(vec![json!({"op": "copy", "from": "", "path": "/a"}); 40]);
         let result = json_patch(&json!({ "x": "x".repeat(100_000) }), doubling.to_string().as_bytes());
-        assert!(matches!(result, Err(Error::Inapplicable(text)) if text.contains("exceeding the limit")));
+        assert!(matches!(result, Err(Error::CopyLimit(text)) if text.contains("exceeding the limit")));
     }
 
     proptest! {

@@ -25,6 +25,9 @@ pub enum Error {
     /// The patch does not apply to the object: 422.
     #[error("{0}")]
     Inapplicable(String),
+    /// The `copy` operations add too much: 422.
+    #[error("Unable to complete the copy, {0}")]
+    CopyLimit(String),
     /// A `test` operation failed: 422.
     #[error("{0}")]
     TestFailed(String),
