@@ -16,7 +16,12 @@ use super::host::kubelet_port_responds;
 /// The failures of the agent's last test, one per line, for `keelson status`.
 const PROBLEM_FILE: &str = "/run/keelson-config/fencing";
 const WRONG_DEVICES_FILE: &str = "/var/lib/keelson/fencing/wrong-devices.json";
-const WRONG_DEVICE: &str = "its device reported that the power is off while the node was Ready, so it belongs to another host, or feeds only one of its power supplies";
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "its device reported that the power is off while the node was Ready, so it belongs to another host, or feeds only one of its power supplies"
+)]
+struct WrongDeviceError;
 
 /// The devices that belong to another host, by node name and one per line. On disk, because the finding cannot be
 /// repeated once the node has failed.
@@ -66,8 +71,8 @@ fn is_alive(name: &str, nodes: &[ClusterNode]) -> bool {
 /// of the node, because that is when it matters.
 fn validate_status(status: Result<Power>, is_alive: impl FnOnce() -> bool, was_wrong: bool) -> Result<Power> {
     match status {
-        Ok(Power::Off) if is_alive() => bail!(WRONG_DEVICE),
-        Ok(Power::Off) | Err(_) if was_wrong => bail!(WRONG_DEVICE),
+        Ok(Power::Off) if is_alive() => bail!(WrongDeviceError),
+        Ok(Power::Off) | Err(_) if was_wrong => bail!(WrongDeviceError),
         status => status,
     }
 }
@@ -83,7 +88,7 @@ fn check_node(
     let mut results = Vec::new();
     for (index, device) in devices.iter().enumerate() {
         let result = validate_status(device.check(), &is_alive, known.contains(name, device));
-        if result.as_ref().is_err_and(|error| error.to_string() == WRONG_DEVICE) {
+        if result.as_ref().is_err_and(|error| error.is::<WrongDeviceError>()) {
             wrong.insert(name, device);
         }
         results.push(name_device(result, index, devices));
@@ -147,7 +152,7 @@ mod tests {
             (Some(Power::On), true, true, false),
         ] {
             let result = validate_status(power.context("timeout"), || is_ready, was_wrong);
-            let is_wrong = result.is_err_and(|error| error.to_string() == WRONG_DEVICE);
+            let is_wrong = result.is_err_and(|error| error.is::<WrongDeviceError>());
             assert_eq!(is_wrong, expected, "{power:?} {is_ready} {was_wrong}");
         }
     }
@@ -183,7 +188,7 @@ mod tests {
         });
         let mut wrong = WrongDevices::default();
         let error = check_node("a", &devices, || true, &WrongDevices::default(), &mut wrong).unwrap_err();
-        assert_eq!(format!("{error:#}"), format!("devices[1]: {WRONG_DEVICE}"));
+        assert_eq!(format!("{error:#}"), format!("devices[1]: {WrongDeviceError}"));
         assert_eq!(devices.map(|device| wrong.contains("a", &device)), [false, true, true]);
     }
 }

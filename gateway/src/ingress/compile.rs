@@ -111,7 +111,8 @@ impl<'a> CompiledIngress<'a> {
             ..*context
         };
         let mut compiled = Self::empty(ingress);
-        let (annotations, mut faults) = context.settings.annotations(ingress.annotations(), ingress.namespace());
+        let (annotations, faults) = context.settings.annotations(ingress.annotations(), ingress.namespace());
+        let mut faults = faults.into_messages();
         budget.charge(base_cost(ingress, &annotations))?;
         for reason in &annotations.unenforceable {
             problems.record(

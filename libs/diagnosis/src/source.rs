@@ -21,7 +21,6 @@ const MAX_PAGE_BYTES: usize = 8 << 20;
 const MAX_OBJECT_BYTES: usize = 32 << 20;
 const MAX_METRICS_BYTES: usize = 64 << 20;
 const DEFAULT_MEMORY_BYTES: usize = 1 << 30;
-const RESPONSE_TOO_LARGE: &str = "the response is too large";
 /// Each JSON object takes about 700 bytes once parsed.
 const MAX_NESTED_OBJECTS: usize = 50_000;
 /// Marks an object of which only the name and namespace were parsed.
@@ -30,7 +29,6 @@ pub(crate) const TOO_LARGE: &str = "$tooLarge";
 pub(crate) const EDITED: &str = "$edited";
 const TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const PERMISSION_DENIED: &str = "permission denied";
-const NO_RESPONSE: &str = "no response";
 /// How many requests of one diagnosis run at once.
 pub(crate) const CONCURRENCY: usize = 6;
 
@@ -47,14 +45,35 @@ pub struct ReadError {
     /// The HTTP status, or 0 if there was no usable response.
     pub code: u16,
     pub message: String,
+    kind: ReadErrorKind,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum ReadErrorKind {
+    TooLarge,
+    Timeout,
+    ConnectionRefused,
+    Other,
 }
 
 impl ReadError {
     pub fn other(message: impl ToString) -> Self {
-        Self {
-            code: 0,
-            message: message.to_string(),
-        }
+        Self::without_response(ReadErrorKind::Other, message.to_string())
+    }
+
+    fn without_response(kind: ReadErrorKind, message: String) -> Self {
+        Self { code: 0, message, kind }
+    }
+
+    pub fn from_status(code: u16, message: String) -> Self {
+        // The API server's proxy has no reason or code for this.
+        let is_refused = message.starts_with("error trying to reach service") && message.contains("refused");
+        let kind = if is_refused {
+            ReadErrorKind::ConnectionRefused
+        } else {
+            ReadErrorKind::Other
+        };
+        Self { code, message, kind }
     }
 
     pub(crate) fn reason(&self) -> &str {
@@ -66,20 +85,20 @@ impl ReadError {
     }
 
     pub fn too_large() -> Self {
-        Self::other(RESPONSE_TOO_LARGE)
+        Self::without_response(ReadErrorKind::TooLarge, "the response is too large".to_owned())
     }
 
     fn is_too_large(&self) -> bool {
-        self.code == 0 && self.message == RESPONSE_TOO_LARGE
+        self.kind == ReadErrorKind::TooLarge
     }
 
     pub(crate) fn is_timeout(&self) -> bool {
-        self.code == 0 && self.message.starts_with(NO_RESPONSE)
+        self.kind == ReadErrorKind::Timeout
     }
 
     /// Whether the API server's proxy found no listener on the port.
     pub(crate) fn is_connection_refused(&self) -> bool {
-        self.message.starts_with("error trying to reach service") && self.message.contains("refused")
+        self.kind == ReadErrorKind::ConnectionRefused
     }
 
     pub fn from_response(code: u16, body: &[u8]) -> Self {
@@ -87,10 +106,7 @@ impl ReadError {
         let message = status["message"]
             .as_str()
             .map_or_else(|| String::from_utf8_lossy(body), Into::into);
-        Self {
-            code,
-            message: message.into_owned(),
-        }
+        Self::from_status(code, message.into_owned())
     }
 }
 
@@ -255,10 +271,8 @@ impl<'a> Reader<'a> {
     async fn send(&self, request: Get<'_>, timeout: Duration) -> Result<Vec<u8>, ReadError> {
         let response = tokio::time::timeout(timeout, self.source.get(request)).await;
         response.unwrap_or_else(|_| {
-            Err(ReadError::other(format!(
-                "{NO_RESPONSE} in {} seconds",
-                timeout.as_secs()
-            )))
+            let message = format!("no response in {} seconds", timeout.as_secs());
+            Err(ReadError::without_response(ReadErrorKind::Timeout, message))
         })
     }
 

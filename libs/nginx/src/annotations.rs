@@ -259,16 +259,29 @@ impl RateLimitSettings {
     }
 }
 
+/// One message for each annotation that cannot take effect.
+#[derive(Debug)]
+pub struct AnnotationFaults {
+    pub unsupported: Vec<String>,
+    pub invalid: Vec<String>,
+}
+
+impl AnnotationFaults {
+    pub fn into_messages(self) -> Vec<String> {
+        [self.unsupported, self.invalid].concat()
+    }
+}
+
 /// Parses the ingress-nginx annotations of an Ingress, ignoring other and unneeded ones. Also returns an error for each
 /// invalid or unsupported annotation. `namespace` is the Ingress's, or empty for a manifest that names none.
-pub fn parse(annotations: &BTreeMap<String, String>, namespace: &str) -> (NginxAnnotations, Vec<String>) {
+pub fn parse(annotations: &BTreeMap<String, String>, namespace: &str) -> (NginxAnnotations, AnnotationFaults) {
     let mut reader = AnnotationParser::new(annotations, PREFIX, namespace);
     let set = reader.own.iter().filter(|(_, value)| !value.is_empty());
     let refused = set.filter_map(|(name, _)| match support::lookup(name) {
         AnnotationSupport::Refused(instead) => Some(format!("{PREFIX}{name} is not supported: {instead}")),
         _ => None,
     });
-    reader.faults = refused.collect();
+    let unsupported = refused.collect();
     let mut nginx_annotations = match reader.own.is_empty() {
         true => NginxAnnotations::default(),
         false => reader.parse_all(),
@@ -281,10 +294,11 @@ pub fn parse(annotations: &BTreeMap<String, String>, namespace: &str) -> (NginxA
     }
     // A canary inherits the restrictions of its main Ingress; ingress-nginx ignores its own too.
     if nginx_annotations.canary.is_none() {
-        let unsupported = crate::access::unenforceable(annotations, nginx_annotations.restricts_access());
-        nginx_annotations.unenforceable = [reader.unenforceable, unsupported].concat();
+        let restrictions = crate::access::unenforceable(annotations, nginx_annotations.restricts_access());
+        nginx_annotations.unenforceable = [reader.unenforceable, restrictions].concat();
     }
-    (nginx_annotations, reader.faults)
+    let invalid = reader.faults;
+    (nginx_annotations, AnnotationFaults { unsupported, invalid })
 }
 
 /// Reads typed values from annotations or from ConfigMap data, and collects the errors.
@@ -728,7 +742,8 @@ mod tests {
         let all = all
             .iter()
             .map(|(name, value)| (format!("{PREFIX}{name}"), (*value).to_owned()));
-        super::parse(&all.chain([("other".to_owned(), "1".to_owned())]).collect(), "shop")
+        let (parsed, faults) = super::parse(&all.chain([("other".to_owned(), "1".to_owned())]).collect(), "shop");
+        (parsed, faults.into_messages())
     }
 
     #[test]

@@ -98,17 +98,14 @@ pub fn config_map(map: &Value, objects: &[Value]) -> Vec<Finding> {
     } else {
         let settings = ControllerSettings::parse(&data);
         let (defaults, faults) = settings.annotations(&BTreeMap::new(), "");
-        findings.extend(errors(&[faults, settings.faults].concat(), &defaults));
+        findings.extend(errors(&[faults.invalid, settings.faults].concat(), &defaults));
         add_support(&mut findings, &data, "", settings::lookup);
     }
     findings
 }
 
-fn errors(faults: &[String], parsed: &NginxAnnotations) -> Vec<Finding> {
-    let invalid = faults
-        .iter()
-        .filter(|fault| fault.contains(": expected "))
-        .map(|fault| (Verdict::Invalid, fault));
+fn errors(invalid: &[String], parsed: &NginxAnnotations) -> Vec<Finding> {
+    let invalid = invalid.iter().map(|fault| (Verdict::Invalid, fault));
     let all = invalid.chain(parsed.unenforceable.iter().map(|reason| (Verdict::Blocked, reason)));
     all.map(|(verdict, message)| (verdict, message.trim_start_matches(PREFIX).to_owned()))
         .collect()
@@ -158,7 +155,7 @@ pub fn find<'a>(objects: &'a [Value], ingress: &Value, kind: &str, name: &str) -
 pub fn ingress(ingress: &Value, settings: &ControllerSettings, objects: &[Value]) -> Vec<Finding> {
     let own = annotations(ingress);
     let (parsed, faults) = settings.annotations(&own, text(&ingress["metadata"]["namespace"]));
-    let mut findings = errors(&faults, &parsed);
+    let mut findings = errors(&faults.invalid, &parsed);
     let map = format!("the ConfigMap kube-system/{CONFIG_MAP}");
     if !parsed.error_statuses.is_empty() && parsed.default_backend.is_none() && settings.error_service.is_none() {
         findings.push((

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 
-use crate::annotations::{self, AnnotationParser, EXPECTED_NETWORKS, NginxAnnotations, parse_networks};
+use crate::annotations::{
+    self, AnnotationFaults, AnnotationParser, EXPECTED_NETWORKS, NginxAnnotations, parse_networks,
+};
 use crate::support::AnnotationSupport::{self, Differs, NotNeeded, Refused, Taken};
 use crate::{PREFIX, access, support};
 
@@ -159,7 +161,7 @@ impl ControllerSettings {
     }
 
     /// Like [`annotations::parse`], with these settings as defaults.
-    pub fn annotations(&self, own: &BTreeMap<String, String>, namespace: &str) -> (NginxAnnotations, Vec<String>) {
+    pub fn annotations(&self, own: &BTreeMap<String, String>, namespace: &str) -> (NginxAnnotations, AnnotationFaults) {
         if !self.is_present {
             return annotations::parse(own, namespace);
         }

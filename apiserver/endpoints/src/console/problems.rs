@@ -139,10 +139,7 @@ impl Source for Caller {
             }
             let response = guard::identify(self.state.clone(), request, self.next.clone()).await;
             let (head, mut body) = response
-                .map_err(|error| ReadError {
-                    code: error.code,
-                    message: error.message.clone(),
-                })?
+                .map_err(|error| ReadError::from_status(error.code, error.message.clone()))?
                 .into_parts();
             let mut bytes = Vec::new();
             while let Some(frame) = body.frame().await {

@@ -14,13 +14,8 @@ pub(crate) struct OrderError {
     pub is_transient: bool,
     /// Whether the CA rejected several nonces in a row (RFC 8555 6.5), which a CA with many servers does by chance.
     pub is_bad_nonce: bool,
-}
-
-impl OrderError {
     /// Whether the CA does not know the account (RFC 8555 6.7), for example after it was reinstalled.
-    pub(crate) fn is_unknown_account(&self) -> bool {
-        self.message.contains("urn:ietf:params:acme:error:accountDoesNotExist")
-    }
+    pub is_unknown_account: bool,
 }
 
 impl From<String> for OrderError {
@@ -30,6 +25,7 @@ impl From<String> for OrderError {
             retry_after: None,
             is_transient: false,
             is_bad_nonce: false,
+            is_unknown_account: false,
         }
     }
 }
@@ -43,10 +39,11 @@ impl From<instant_acme::Error> for OrderError {
             return own.clone();
         }
         // By its type: the message can quote what a tenant's host has served.
-        let is_bad_nonce =
-            matches!(&error, Api(problem) if problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:badNonce"));
+        let has_type = |name: &str| matches!(&error, Api(problem) if problem.r#type.as_deref() == Some(name));
+        let is_bad_nonce = has_type("urn:ietf:params:acme:error:badNonce");
         Self {
             is_bad_nonce,
+            is_unknown_account: has_type("urn:ietf:params:acme:error:accountDoesNotExist"),
             message: error_chain(&error),
             retry_after: None,
             // A load balancer's error page is not JSON.
@@ -58,6 +55,16 @@ impl From<instant_acme::Error> for OrderError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_account_is_recognized_only_by_the_problem_type() {
+        let unknown = "urn:ietf:params:acme:error:accountDoesNotExist";
+        for (kind, expected) in [(unknown, true), ("urn:ietf:params:acme:error:unauthorized", false)] {
+            let problem = serde_json::from_value(serde_json::json!({"type": kind, "detail": unknown})).unwrap();
+            let error = OrderError::from(instant_acme::Error::Api(problem));
+            assert_eq!(error.is_unknown_account, expected, "{kind}");
+        }
+    }
 
     #[test]
     fn bad_nonce_is_recognized_only_by_the_problem_type() {

@@ -129,6 +129,7 @@ fn throttling_error(response: &http::Response<Bytes>) -> Option<OrderError> {
         retry_after: retry_after(response, Timestamp::now()),
         is_transient: true,
         is_bad_nonce: false,
+        is_unknown_account: false,
     })
 }
 

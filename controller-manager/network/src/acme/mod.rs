@@ -413,7 +413,7 @@ impl AcmeController {
             )
             .await
             {
-                Err(error) if rejected.is_none() && error.is_unknown_account() => rejected = Some(opened),
+                Err(error) if rejected.is_none() && error.is_unknown_account => rejected = Some(opened),
                 started => break (opened, started?),
             }
         };
@@ -471,9 +471,7 @@ impl AcmeController {
             })?),
         };
         let (account, updated_secret) = match order::open_account(&http, settings, &credentials, kept).await {
-            Err(error) if error.is_unknown_account() => {
-                order::open_account(&http, settings, &credentials, None).await?
-            }
+            Err(error) if error.is_unknown_account => order::open_account(&http, settings, &credentials, None).await?,
             outcome => outcome?,
         };
         if let Some(kept) = updated_secret {
@@ -586,6 +584,7 @@ impl AcmeController {
                 retry_after: None,
                 is_transient: true,
                 is_bad_nonce: false,
+                is_unknown_account: false,
             }),
         }
     }

@@ -30,6 +30,21 @@ pub struct DbusConnection {
     signals: VecDeque<DbusMessage>,
 }
 
+/// An error reply to a method call.
+#[derive(Debug, thiserror::Error)]
+#[error("{method}: {name}: {text}")]
+struct ErrorReply {
+    method: String,
+    name: String,
+    text: String,
+}
+
+/// Whether a call failed with the D-Bus error of this name.
+pub(crate) fn is_error_reply(error: &Error, name: &str) -> bool {
+    let reply = error.get_ref().and_then(|cause| cause.downcast_ref::<ErrorReply>());
+    reply.is_some_and(|reply| reply.name == name)
+}
+
 fn protocol_error(what: &str) -> Error {
     Error::new(ErrorKind::InvalidData, format!("D-Bus: {what}"))
 }
@@ -78,7 +93,11 @@ impl DbusConnection {
                 DbusMessageType::Return if message.reply_to == call.serial => return Ok((message, descriptor)),
                 DbusMessageType::Error if message.reply_to == call.serial => {
                     let text = message.body_string().unwrap_or_default();
-                    return Err(Error::other(format!("{}: {}: {text}", call.member, message.error)));
+                    return Err(Error::other(ErrorReply {
+                        method: call.member,
+                        name: message.error,
+                        text,
+                    }));
                 }
                 DbusMessageType::Signal if self.signals.len() < MAX_QUEUED_SIGNALS => self.signals.push_back(message),
                 _ => {}

@@ -4,7 +4,7 @@
 use super::cgroups::{CgroupResources, CgroupVersion, shares_to_weight};
 use super::resources::cpu_period;
 use crate::dbus::message::{DbusArgument, DbusMessage, UnitProperty, UnitPropertyValue};
-use crate::dbus::{DbusConnection, SYSTEM_BUS_SOCKET};
+use crate::dbus::{DbusConnection, SYSTEM_BUS_SOCKET, is_error_reply};
 use std::io::{Error, Result};
 use std::path::{Path, PathBuf};
 
@@ -99,7 +99,7 @@ pub(super) fn apply(slice: &Path, limits: &CgroupResources, version: CgroupVersi
         DbusArgument::NoUnits,
     ];
     match systemd.run_job("StartTransientUnit", &start) {
-        Err(error) if error.to_string().contains(UNIT_EXISTS_ERROR) => {}
+        Err(error) if is_error_reply(&error, UNIT_EXISTS_ERROR) => {}
         other => return other,
     }
     // A slice with an operator's unit file exists, but may not be started.
@@ -120,7 +120,7 @@ pub(super) fn remove(slice: &Path) -> Result<()> {
     let name = name(slice);
     let stop = [DbusArgument::Text(&name), DbusArgument::Text("replace")];
     match SystemdClient::connect()?.run_job("StopUnit", &stop) {
-        Err(error) if error.to_string().contains(NO_SUCH_UNIT_ERROR) => Ok(()),
+        Err(error) if is_error_reply(&error, NO_SUCH_UNIT_ERROR) => Ok(()),
         other => other,
     }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use daemon::http_client::{ResponseLimits, tls_error};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::{HeaderMap, Method, Request, Response, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
@@ -55,6 +55,11 @@ pub(crate) struct ApiStatusError {
     pub message: String,
     pub body: Vec<u8>,
 }
+
+/// The body is longer than [`ApiClient::limits`] allows.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read the response: length limit exceeded")]
+pub(super) struct ResponseTooLarge;
 
 /// Whether an error is a 404 response.
 pub fn is_not_found(error: &anyhow::Error) -> bool {
@@ -346,9 +351,11 @@ impl ApiClient {
     pub(super) async fn read_body(&self, response: Response<Incoming>) -> Result<Bytes> {
         let status = response.status();
         let body = Limited::new(response.into_body(), self.limits.size).collect().await;
-        let body = body
-            .map_err(|error| anyhow!("cannot read the response: {error}"))?
-            .to_bytes();
+        let body = match body {
+            Ok(body) => body.to_bytes(),
+            Err(error) if error.is::<LengthLimitError>() => return Err(ResponseTooLarge.into()),
+            Err(error) => return Err(anyhow!("cannot read the response: {error}")),
+        };
         ensure!(status.is_success(), status_error(status.as_u16(), &body));
         Ok(body)
     }

@@ -5,10 +5,7 @@ use std::pin::Pin;
 use diagnosis::{Get, ReadError, Source};
 use hyper::Method;
 
-use super::api::{ApiClient, ApiStatusError};
-
-/// The client passes on only the text of this error.
-const LENGTH_LIMIT_ERROR: &str = "length limit exceeded";
+use super::api::{ApiClient, ApiStatusError, ResponseTooLarge};
 
 impl Source for ApiClient {
     fn get<'a>(&'a self, get: Get<'a>) -> Pin<Box<dyn Future<Output = Result<Vec<u8>, ReadError>> + Send + 'a>> {
@@ -19,21 +16,9 @@ impl Source for ApiClient {
             body.map(Vec::from)
                 .map_err(|error| match error.downcast_ref::<ApiStatusError>() {
                     Some(status) => ReadError::from_response(status.code, &status.body),
-                    None if format!("{error:#}").contains(LENGTH_LIMIT_ERROR) => ReadError::too_large(),
+                    None if error.is::<ResponseTooLarge>() => ReadError::too_large(),
                     None => ReadError::other(format!("{error:#}")),
                 })
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn length_limit_error_is_recognized() {
-        use http_body_util::{BodyExt, Limited};
-        let error = Limited::new("ab".to_owned(), 1).collect().await.unwrap_err();
-        assert_eq!(error.to_string(), LENGTH_LIMIT_ERROR);
     }
 }
