@@ -18,7 +18,6 @@ use client::events::reference;
 use client::{Cache, Client, DeleteParams, EventRecorder, EventType, ListParams, Patch};
 use kubelet_base::cluster::{ClusterApi, ClusterApiError, EventKind};
 use kubelet_pods::references::PodReferences;
-use kubelet_volumes::creation;
 use kubelet_volumes::tokens::account_name;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -392,7 +391,7 @@ impl ClusterApi for ApiServerClient {
 
     async fn record_volume_created(&self, claim: &PersistentVolumeClaim) -> Result<(), ClusterApiError> {
         let condition = serde_json::json!({
-            "type": creation::CONDITION,
+            "type": keelson_api::names::VOLUME_CREATED_CONDITION,
             "status": "True",
             "reason": "Created",
             "message": format!("The volume was created on node {}.", self.node().name()),

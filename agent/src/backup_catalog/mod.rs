@@ -26,13 +26,14 @@ use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
 use keelson_api::backup_import::BackupImportSpec;
 use keelson_api::backup_location::BackupLocationSpec;
+use keelson_api::names::VOLUME_NODE_LABEL;
 use keelson_api::volume_backup::VolumeBackupSpec;
 use keelson_host::backups::catalog_report;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::system::block_on;
 use keelson_host::system::output::single_line;
+use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::{BackupStatus, CompletedBackup, Verification};
-use local_volumes::{JsonAnnotation as _, NODE_LABEL};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -218,7 +219,8 @@ async fn watch_objects(shared: &Arc<Shared>, shutdown: &Shutdown) -> Caches {
         ..PersistentVolumeClaim::default()
     });
     let waker = shared.clone();
-    let volumes = Informer::<PersistentVolume>::new(client, &ListParams::default().labels(NODE_LABEL)).best_effort();
+    let volumes =
+        Informer::<PersistentVolume>::new(client, &ListParams::default().labels(VOLUME_NODE_LABEL)).best_effort();
     let volumes = volumes.index(BY_NAMESPACE, |volume| {
         Vec::from_iter(claim_of(volume).map(|(namespace, _)| namespace.to_owned()))
     });

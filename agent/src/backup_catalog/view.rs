@@ -6,9 +6,9 @@ use api::Object as _;
 use api::core::v1::PersistentVolume;
 use api::quantity::Quantity;
 use jiff::Timestamp;
+use keelson_api::names::VOLUME_NODE_LABEL;
 use keelson_api::volume_backup::{StoredBackup, VolumeMode};
 use keelson_host::backups::repositories::sanitized;
-use local_volumes::NODE_LABEL;
 use local_volumes::backup::CompletedBackup;
 use volume_backup::RepositoryPath;
 
@@ -148,7 +148,7 @@ pub(super) fn reported(
         storage_class_name: spec.storage_class_name.clone().unwrap_or_default(),
         access_modes: spec.access_modes.clone()?,
         location_name: None,
-        node_name: volume.labels().get(NODE_LABEL).cloned(),
+        node_name: volume.labels().get(VOLUME_NODE_LABEL).cloned(),
         group: backup.group,
         inconsistent: backup.is_inconsistent,
     }))

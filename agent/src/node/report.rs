@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use diagnosis::{REPORT_ANNOTATION, UnitState};
+use diagnosis::UnitState;
+use keelson_api::names::NODE_REPORT_ANNOTATION;
 use keelson_api::node_agent::NodeConfiguration;
 use keelson_host::cluster::api::is_not_found;
 use keelson_host::cluster::legacy::NodeReport;
@@ -81,7 +82,8 @@ impl Reporter {
     /// As the kubelet, which admission confines to its own Node.
     fn annotate(&mut self, name: &str) -> Result<()> {
         let api = client_as("kubelet")?;
-        let patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: serde_json::to_string(&self.report)?}}});
+        let patch =
+            json!({"metadata": {"annotations": {NODE_REPORT_ANNOTATION: serde_json::to_string(&self.report)?}}});
         let node = match block_on(api.patch(&format!("/api/v1/nodes/{name}"), &patch))? {
             // The kubelet has not registered yet.
             Err(error) if is_not_found(&error) => return Ok(()),

@@ -2,7 +2,8 @@
 
 use api::Object;
 use api::core::v1::PersistentVolume;
-use local_volumes::{NODE_LABEL, PROVISIONED_BY, PROVISIONER};
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_NODE_LABEL};
+use local_volumes::PROVISIONED_BY;
 
 /// The index of ResourceSlices and allocated ResourceClaims by [`pool_name`].
 pub const POOL_INDEX: &str = "pool";
@@ -18,6 +19,6 @@ pub fn node_of(volume: &PersistentVolume) -> Option<&str> {
     volume
         .annotations()
         .get(PROVISIONED_BY)
-        .filter(|by| *by == PROVISIONER)?;
-    volume.labels().get(NODE_LABEL).map(String::as_str)
+        .filter(|by| *by == LOCAL_PROVISIONER)?;
+    volume.labels().get(VOLUME_NODE_LABEL).map(String::as_str)
 }

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use api::Object;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use api::storage::v1::StorageClass;
+use keelson_api::names::{LOCAL_PROVISIONER, NFS_PROVISIONER};
 use parking_lot::Mutex;
 use predicates::volume::{class_of_claim, class_of_volume};
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts, Registry};
 
-use crate::{attach_detach, persistent_volume};
+use crate::attach_detach;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup};
 
 const MAX_CLASS_NAME_BYTES: usize = 253;
@@ -181,8 +182,8 @@ pub(crate) fn plugin_name(volume: &PersistentVolume) -> String {
 /// The plugin of the volumes that a built-in provisioner creates, as [`plugin_name`] names it.
 pub(crate) fn provisioner_plugin_name(class: Option<&StorageClass>) -> &'static str {
     match class.map(|class| class.provisioner.as_str()) {
-        Some(persistent_volume::PROVISIONER) => LOCAL_PLUGIN,
-        Some(local_volumes::nfs::PROVISIONER) => NFS_PLUGIN,
+        Some(LOCAL_PROVISIONER) => LOCAL_PLUGIN,
+        Some(NFS_PROVISIONER) => NFS_PLUGIN,
         _ => "N/A",
     }
 }
@@ -247,11 +248,8 @@ mod tests {
     #[test]
     fn provisioning_and_deletion_name_the_same_plugin() {
         for (provisioner, spec) in [
-            (persistent_volume::PROVISIONER, json!({"local": {"path": "/a"}})),
-            (
-                local_volumes::nfs::PROVISIONER,
-                json!({"nfs": {"server": "a", "path": "/a"}}),
-            ),
+            (LOCAL_PROVISIONER, json!({"local": {"path": "/a"}})),
+            (NFS_PROVISIONER, json!({"nfs": {"server": "a", "path": "/a"}})),
             ("kubernetes.io/gce-pd", json!({})),
         ] {
             let class = serde_json::from_value(json!({"metadata": {}, "provisioner": provisioner})).unwrap();

@@ -9,8 +9,9 @@ use api::{Object, ObjectKey};
 use client::{Cache, Client, EventRecorder, EventType};
 use controller::{Action, Error};
 use jiff::Timestamp;
+use keelson_api::names::{LOCAL_PROVISIONER, NFS_PROVISIONER};
 
-use super::persistent_volume::{PROVISIONED_BY, PROVISIONER};
+use super::persistent_volume::PROVISIONED_BY;
 use kube_controller_manager_shared::setup::{ControllerSetup, enqueue};
 
 const STORAGE: &str = "storage";
@@ -51,7 +52,7 @@ pub(crate) fn plan(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolu
     let is_ours = volume
         .annotations()
         .get(PROVISIONED_BY)
-        .is_some_and(|by| by == PROVISIONER || by == local_volumes::nfs::PROVISIONER);
+        .is_some_and(|by| by == LOCAL_PROVISIONER || by == NFS_PROVISIONER);
     if let Some(local) = volume.spec.as_ref().filter(|spec| spec.local.is_some() && !is_ours) {
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
         return match bytes(local.capacity.as_ref().and_then(|it| it.get(STORAGE))) >= bytes(Some(wanted)) {
@@ -167,7 +168,7 @@ mod tests {
 
     #[test]
     fn claim_is_expanded_if_its_volume_supports_it() {
-        let ours = json!({"metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}}, "spec": {}});
+        let ours = json!({"metadata": {"annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}}, "spec": {}});
         let driver = json!({"spec": {"csi": {"driver": "d", "volumeHandle": "h"}}});
         let local = |size: &str| json!({"spec": {"local": {"path": "/dev/sdb"}, "capacity": {"storage": size}}});
         let external = |step: &ExpandAction| matches!(step, ExpandAction::Leave(why) if why.starts_with("waiting for an external"));

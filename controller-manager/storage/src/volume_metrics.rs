@@ -5,8 +5,9 @@ use api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use api::{Object, ObjectKey};
 use client::Cache;
 use jiff::Timestamp;
-use local_volumes::state::{CREATED_CONDITION, VolumeState};
-use local_volumes::{NODE_LABEL, PROVISIONED_BY, PROVISIONER, Progress};
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_CREATED_CONDITION, VOLUME_NODE_LABEL};
+use local_volumes::state::VolumeState;
+use local_volumes::{PROVISIONED_BY, Progress};
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{GaugeVec, Opts, Registry};
@@ -154,10 +155,10 @@ impl VolumeCollector {
     /// `None` for other provisioners' volumes, and for snapshots, which have no claim.
     fn observe(&self, volume: &PersistentVolume) -> Option<ObservedVolume> {
         let annotations = volume.annotations();
-        if annotations.get(PROVISIONED_BY)? != PROVISIONER {
+        if annotations.get(PROVISIONED_BY)? != LOCAL_PROVISIONER {
             return None;
         }
-        let node = volume.labels().get(NODE_LABEL)?;
+        let node = volume.labels().get(VOLUME_NODE_LABEL)?;
         let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
         let namespace = reference.namespace.clone().filter(|namespace| !namespace.is_empty())?;
         let claim_name = reference.name.clone()?;
@@ -176,7 +177,7 @@ pub(crate) fn first_use(claim: &PersistentVolumeClaim) -> Option<Timestamp> {
     let conditions = claim.status.as_ref()?.conditions.as_ref()?;
     let created = conditions
         .iter()
-        .find(|condition| condition.type_ == CREATED_CONDITION)?;
+        .find(|condition| condition.type_ == VOLUME_CREATED_CONDITION)?;
     Some(created.last_transition_time.as_ref()?.0)
 }
 

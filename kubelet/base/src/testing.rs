@@ -12,6 +12,7 @@ use api::meta::Quantity;
 use api::resource::v1::ResourceClaim;
 use api::storage::v1::{CSIDriver, CSINodeDriver, VolumeAttachment};
 use async_trait::async_trait;
+use keelson_api::names::VOLUME_CREATED_CONDITION;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -203,7 +204,7 @@ impl ClusterApi for FakeCluster {
         if let Some((claim, _)) = self.claims.lock().get_mut(&name) {
             let conditions = claim.status.get_or_insert_default().conditions.get_or_insert_default();
             conditions.push(api::core::v1::PersistentVolumeClaimCondition {
-                type_: local_volumes::state::CREATED_CONDITION.into(),
+                type_: VOLUME_CREATED_CONDITION.into(),
                 status: "True".into(),
                 ..Default::default()
             });

@@ -10,6 +10,7 @@ use api::meta::ObjectMeta;
 use client::{Client, EventRecorder, EventType};
 use daemon::failure_log::FailureLog;
 use jiff::Timestamp;
+use keelson_api::names::{MOVES_VOLUMES_ANNOTATION, PROVISIONS_NFS_ANNOTATION};
 use kubelet_base::cluster::API_REMEDY;
 use kubelet_base::cluster::ClusterApiError;
 use kubelet_base::devices::DeviceManager;
@@ -360,7 +361,7 @@ impl NodeStatusReporter {
             annotations: Some(
                 [
                     provisioned::node_annotation(&self.settings.root),
-                    (local_volumes::nfs::SUPPORTED.to_owned(), "true".to_owned()),
+                    (PROVISIONS_NFS_ANNOTATION.to_owned(), "true".to_owned()),
                     (creation::TRACKED.to_owned(), "true".to_owned()),
                     (copy::jobs::SUPPORTED.to_owned(), "true".to_owned()),
                     (
@@ -368,7 +369,7 @@ impl NodeStatusReporter {
                         local_volumes::set_aside::SUPPORTED.to_owned(),
                     ),
                     (
-                        local_volumes::moves::SUPPORTED.to_owned(),
+                        MOVES_VOLUMES_ANNOTATION.to_owned(),
                         local_volumes::moves::SUPPORTS_TASKS.to_owned(),
                     ),
                 ]

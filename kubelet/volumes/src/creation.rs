@@ -7,9 +7,8 @@ use api::Object as _;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use jiff::{SignedDuration, Timestamp};
 pub use keelson_api::names::TRACKS_CREATION_ANNOTATION as TRACKED;
+use keelson_api::names::VOLUME_CREATED_CONDITION;
 
-/// The type of the claim's condition.
-pub const CONDITION: &str = local_volumes::state::CREATED_CONDITION;
 /// A volume is provisioned for a pod that is being scheduled, so its first mount follows within this time.
 const FIRST_MOUNT: SignedDuration = SignedDuration::from_mins(10);
 
@@ -19,7 +18,7 @@ pub(super) fn is_recorded(claim: &PersistentVolumeClaim) -> bool {
         .status
         .iter()
         .flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == CONDITION)
+    conditions.any(|condition| condition.type_ == VOLUME_CREATED_CONDITION)
 }
 
 /// Whether every kubelet that mounted the volume has recorded that.
@@ -95,7 +94,7 @@ mod tests {
             let annotations = if tracked { json!({TRACKED: "true"}) } else { json!({}) };
             let volume = json!({"metadata": {"name": "pvc-1", "annotations": annotations,
                 "creationTimestamp": minute(100).to_string()}});
-            let kind = if recorded { CONDITION } else { "Resizing" };
+            let kind = if recorded { VOLUME_CREATED_CONDITION } else { "Resizing" };
             let claim =
                 json!({"metadata": {"uid": claim_uid}, "status": {"conditions": [{"type": kind, "status": "True"}]}});
             let pod = json!({"metadata": {"creationTimestamp": minute(pod_created).to_string()},

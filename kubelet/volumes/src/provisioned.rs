@@ -12,12 +12,13 @@ use std::path::{Path, PathBuf};
 use api::Object;
 use api::core::v1::PersistentVolume;
 use client::Event;
+use keelson_api::names::{LOCAL_PROVISIONER, MOVE_ANNOTATION, VOLUMES_DIRECTORY_ANNOTATION};
 
 use super::{backup, copy, loop_devices, quota};
 use kubelet_base::walk;
 
 /// The annotation that marks these volumes.
-const PROVISIONER_ANNOTATION: (&str, &str) = (local_volumes::PROVISIONED_BY, local_volumes::PROVISIONER);
+const PROVISIONER_ANNOTATION: (&str, &str) = (local_volumes::PROVISIONED_BY, LOCAL_PROVISIONER);
 /// Device sizes are rounded up to this.
 const PAGE_SIZE: u64 = 4096;
 
@@ -25,10 +26,7 @@ const PAGE_SIZE: u64 = 4096;
 /// node reset tools wipe.
 pub fn node_annotation(kubelet: &Path) -> (String, String) {
     let directory = kubelet.parent().unwrap_or(kubelet).join("keelson/volumes");
-    (
-        local_volumes::VOLUMES_DIRECTORY.to_owned(),
-        directory.display().to_string(),
-    )
+    (VOLUMES_DIRECTORY_ANNOTATION.to_owned(), directory.display().to_string())
 }
 
 /// A file next to a volume, on its file system, which no pod can reach.
@@ -152,7 +150,7 @@ fn is_deletable(volume: &PersistentVolume) -> bool {
 pub(super) fn should_reclaim(volume: &PersistentVolume) -> bool {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     // A move needs the PersistentVolume until it has ordered the removal of the other node's copy.
-    let is_moving = volume.annotations().contains_key(local_volumes::MOVE);
+    let is_moving = volume.annotations().contains_key(MOVE_ANNOTATION);
     phase == Some("Released") && is_deletable(volume) && !is_moving
 }
 

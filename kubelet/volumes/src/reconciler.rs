@@ -12,7 +12,7 @@ use client::{Cache, Client, DeleteParams, Informer, ListParams};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
-use local_volumes::NODE_LABEL;
+use keelson_api::names::VOLUME_NODE_LABEL;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -39,7 +39,7 @@ pub async fn run(
     mover: VolumeMover,
     shutdown: Shutdown,
 ) {
-    let of_node = ListParams::default().labels(&format!("{NODE_LABEL}={node}"));
+    let of_node = ListParams::default().labels(&format!("{VOLUME_NODE_LABEL}={node}"));
     let (sender, mut deletions) = tokio::sync::mpsc::unbounded_channel();
     let volumes = Informer::<PersistentVolume>::new(&client, &of_node)
         .on_event(move |event| {

@@ -41,7 +41,7 @@ pub use report::{Component, Fix, FixAction, Health, LogRef, ObjectRef, Problem, 
 use snapshot::Snapshot;
 use source::Reader;
 pub use source::{Get, Permit, ReadError, Source};
-pub use unit_states::{REPORT_ANNOTATION, UnitState};
+pub use unit_states::UnitState;
 pub use volumes::{VolumeStateLabel, VolumeSummary, VolumeUsage};
 
 const GATEWAY: &str = "keelson-gateway";

@@ -2,7 +2,7 @@
 //!
 //! A heartbeat or a successful probe overrides the report, which may be old.
 
-pub use keelson_api::names::NODE_REPORT_ANNOTATION as REPORT_ANNOTATION;
+use keelson_api::names::NODE_REPORT_ANNOTATION;
 use serde_json::Value;
 
 use crate::json::Json;
@@ -19,7 +19,8 @@ pub enum UnitState {
 impl UnitState {
     /// `None` if the node has no agent, or an older one.
     pub(crate) fn of(unit: &str, node: &Value) -> Option<Self> {
-        let mut report: Value = serde_json::from_str(node["metadata"]["annotations"][REPORT_ANNOTATION].text()).ok()?;
+        let mut report: Value =
+            serde_json::from_str(node["metadata"]["annotations"][NODE_REPORT_ANNOTATION].text()).ok()?;
         serde_json::from_value(report.get_mut("units")?.get_mut(unit)?.take()).ok()
     }
 }

@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use api::Object as _;
 use api::core::v1::{Node, PersistentVolume};
 use api::quantity::Quantity;
+use keelson_api::names::{MOVES_VOLUMES_ANNOTATION, VOLUME_NODE_LABEL};
 use keelson_api::volume_backup::VolumeMode;
 use keelson_api::volume_task::{Receive, VolumeTaskSpec, VolumeTaskType};
 use serde::{Deserialize, Serialize};
 
-use crate::moves::{MoveStatus, SUPPORTED, SUPPORTS_TASKS};
+use crate::JsonAnnotation;
+use crate::moves::{MoveStatus, SUPPORTS_TASKS};
 use crate::task::Task;
-use crate::{JsonAnnotation, NODE_LABEL};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,7 +64,7 @@ impl From<&VolumeTaskSpec> for MoveOrder {
 
 /// Whether the node's kubelet reads no VolumeTasks. It overwrites the annotation when it starts, also after a rollback.
 pub fn needs_helpers(node: &Node) -> bool {
-    node.annotations().get(SUPPORTED).map(String::as_str) != Some(SUPPORTS_TASKS)
+    node.annotations().get(MOVES_VOLUMES_ANNOTATION).map(String::as_str) != Some(SUPPORTS_TASKS)
 }
 
 /// Whether the PersistentVolume with these annotations is a helper, and so has no data of its own.
@@ -96,7 +97,7 @@ pub fn task_of(helper: &PersistentVolume) -> Option<Task> {
         uid: helper.uid().to_owned(),
         resource_version: helper.resource_version().to_owned(),
         spec: VolumeTaskSpec {
-            node_name: helper.labels().get(NODE_LABEL)?.clone(),
+            node_name: helper.labels().get(VOLUME_NODE_LABEL)?.clone(),
             volume_name: order.volume,
             request_id: order.id,
             path: order.path,
@@ -128,7 +129,7 @@ mod tests {
         ] {
             let order = json!({"id": "a1", "volume": "pvc-1", "path": "/v/pvc-1", "task": task});
             let helper = json!({
-                "metadata": {"labels": {NODE_LABEL: "n2"}, "annotations": {"keelson.dev/move-order": order.to_string()}},
+                "metadata": {"labels": {VOLUME_NODE_LABEL: "n2"}, "annotations": {"keelson.dev/move-order": order.to_string()}},
                 "spec": {"capacity": {"storage": "1Ki"}},
             });
             let spec = task_of(&PersistentVolume::from_value(helper).unwrap()).unwrap().spec;

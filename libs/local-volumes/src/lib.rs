@@ -13,10 +13,7 @@ pub mod task;
 
 use std::borrow::Cow;
 
-pub use keelson_api::names::{
-    LOCAL_PROVISIONER as PROVISIONER, MOVE_ANNOTATION as MOVE, VOLUME_NODE_LABEL as NODE_LABEL,
-    VOLUMES_DIRECTORY_ANNOTATION as VOLUMES_DIRECTORY,
-};
+use keelson_api::names::VOLUMES_DIRECTORY_ANNOTATION;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -30,7 +27,7 @@ const MAX_ERROR_BYTES: usize = 4096;
 const SHELL_SYNTAX: [char; 14] = ['"', '\'', '`', '$', ';', '&', '|', '<', '>', '(', ')', '*', '?', '\\'];
 
 /// The parent directory of new volumes on a node, without a slash at the end: the StorageClass's, or else the one in
-/// the node's annotation [`VOLUMES_DIRECTORY`].
+/// the node's annotation [`VOLUMES_DIRECTORY_ANNOTATION`].
 ///
 /// # Errors
 /// If the path is malformed. The node writes its annotation, and administrators later see the path and paste it.
@@ -50,7 +47,9 @@ pub fn volumes_directory<'a>(of_class: Option<&'a str>, of_node: &'a str, node: 
     Err(match of_class {
         Some(_) => format!("the StorageClass's parameter path: {expected}"),
         None => {
-            format!("the annotation {VOLUMES_DIRECTORY} of node {node}: {expected}; check its kubelet's --root-dir")
+            format!(
+                "the annotation {VOLUMES_DIRECTORY_ANNOTATION} of node {node}: {expected}; check its kubelet's --root-dir"
+            )
         }
     })
 }

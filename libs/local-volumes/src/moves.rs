@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use keelson_api::names::MOVE_STATUS_ANNOTATION;
-pub use keelson_api::names::MOVES_VOLUMES_ANNOTATION as SUPPORTED;
+use keelson_api::names::{MOVE_ANNOTATION, MOVE_STATUS_ANNOTATION};
 use serde::{Deserialize, Serialize};
 
 use crate::{JsonAnnotation, Progress};
 
-/// Its value if the kubelet reads VolumeTasks.
+/// The value of `MOVES_VOLUMES_ANNOTATION` if the kubelet reads VolumeTasks.
 pub const SUPPORTS_TASKS: &str = "tasks";
 const MAX_ID_LENGTH: usize = 32;
 const MAX_MESSAGE_LENGTH: usize = 512;
@@ -35,7 +34,7 @@ pub struct MoveRequest {
 }
 
 impl JsonAnnotation for MoveRequest {
-    const KEY: &'static str = crate::MOVE;
+    const KEY: &'static str = MOVE_ANNOTATION;
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

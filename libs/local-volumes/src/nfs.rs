@@ -1,16 +1,12 @@
 //! The built-in NFS provisioner, whose volumes are subdirectories of an export.
 //!
 //! kube-controller-manager creates the PersistentVolume, and the kubelet that first mounts it creates the directory. To
-//! delete a released volume, kube-controller-manager gives it [`crate::NODE_LABEL`]. That node's kubelet removes the
+//! delete a released volume, kube-controller-manager gives it `VOLUME_NODE_LABEL`. That node's kubelet removes the
 //! directory and then the PersistentVolume.
 //!
 //! Kubelets do that work because kube-controller-manager cannot mount. They take turns, and the PersistentVolume goes
 //! last, so nothing has to be handed over.
 
-pub use keelson_api::names::{
-    NFS_DIRECTORY_MODE_ANNOTATION as DIRECTORY_MODE, NFS_PROVISIONER as PROVISIONER,
-    PROVISIONS_NFS_ANNOTATION as SUPPORTED,
-};
 /// Any container user may write, because `fsGroup` does not apply to NFS.
 pub const DEFAULT_MODE: u32 = 0o777;
 

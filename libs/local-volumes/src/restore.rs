@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-pub use keelson_api::names::RESTORE_ORIGIN_ANNOTATION as ORIGIN_ANNOTATION;
 use keelson_api::names::{RESTORE_ANNOTATION, RESTORE_STATUS_ANNOTATION};
 use keelson_api::volume_backup::StoredBackup;
 use serde::{Deserialize, Serialize};

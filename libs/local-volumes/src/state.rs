@@ -3,12 +3,12 @@
 //! kube-controller-manager exports the resulting deadlines, so alerts repeat no rule and also fire for a dead node.
 
 use jiff::{SignedDuration, Timestamp};
-pub use keelson_api::names::VOLUME_CREATED_CONDITION as CREATED_CONDITION;
+use keelson_api::names::MOVE_ANNOTATION;
 
 use crate::backup::{BackupPolicy, BackupStatus, Verification};
 use crate::moves::{MoveRequest, MoveStatus};
 use crate::restore::{RestoreRequest, RestoreStatus};
-use crate::{JsonAnnotation, MOVE, Progress};
+use crate::{JsonAnnotation, Progress};
 
 const MIN_BACKUP_GRACE: SignedDuration = SignedDuration::from_hours(1);
 /// A kubelet reports that a volume has data some seconds after its first use.
@@ -41,7 +41,7 @@ pub struct RunningMove {
 }
 
 impl VolumeState {
-    /// `first_use` is the time of the claim's [`CREATED_CONDITION`].
+    /// `first_use` is the time of the claim's `VOLUME_CREATED_CONDITION`.
     pub fn read<'a>(annotation: &dyn Fn(&str) -> Option<&'a str>, first_use: Option<Timestamp>) -> Self {
         let restore_status = RestoreStatus::parse(annotation(RestoreStatus::KEY));
         let request = RestoreRequest::parse(annotation(RestoreRequest::KEY));
@@ -56,7 +56,7 @@ impl VolumeState {
                 progress: status.progress,
             }
         });
-        let running_move = MoveRequest::parse(annotation(MOVE)).map(|request| {
+        let running_move = MoveRequest::parse(annotation(MOVE_ANNOTATION)).map(|request| {
             let status = MoveStatus::parse(annotation(MoveStatus::KEY)).filter(|status| status.id == request.id);
             RunningMove {
                 request,
@@ -69,7 +69,7 @@ impl VolumeState {
             status: BackupStatus::parse(annotation(BackupStatus::KEY)).unwrap_or_default(),
             verification: Verification::parse(annotation(Verification::KEY)),
             restore,
-            is_moving: annotation(MOVE).is_some(),
+            is_moving: annotation(MOVE_ANNOTATION).is_some(),
             first_use,
         }
     }

@@ -211,8 +211,10 @@ fn is_in_topology(node: &Node, class: &StorageClass) -> bool {
 #[cfg(test)]
 mod tests {
     use api::core::v1::PersistentVolume;
-    use keelson_api::names::RESTORES_VOLUMES_ANNOTATION;
-    use local_volumes::{NODE_LABEL, PROVISIONED_BY, PROVISIONER, VOLUMES_DIRECTORY};
+    use keelson_api::names::{
+        LOCAL_PROVISIONER, RESTORES_VOLUMES_ANNOTATION, VOLUME_NODE_LABEL, VOLUMES_DIRECTORY_ANNOTATION,
+    };
+    use local_volumes::PROVISIONED_BY;
     use serde_json::{Value, json};
 
     use super::*;
@@ -221,7 +223,7 @@ mod tests {
         let mut node = json!({
             "metadata": {"name": name, "labels": {"rack": name}, "annotations": {
                 RESTORES_VOLUMES_ANNOTATION: "true",
-                VOLUMES_DIRECTORY: "/volumes",
+                VOLUMES_DIRECTORY_ANNOTATION: "/volumes",
             }},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]},
         });
@@ -239,8 +241,7 @@ mod tests {
 
     fn placement(pods: Vec<Pod>) -> Placement {
         let annotated = |key: &str, value: Value| json!({"metadata": {"annotations": {key: value}}});
-        let volume =
-            json!({"metadata": {"labels": {NODE_LABEL: "e-busy"}, "annotations": {PROVISIONED_BY: PROVISIONER}}});
+        let volume = json!({"metadata": {"labels": {VOLUME_NODE_LABEL: "e-busy"}, "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}}});
         Placement::new(ClusterObjects {
             nodes: vec![
                 node("a-down", json!({"status": null})),
@@ -249,7 +250,7 @@ mod tests {
                     "c-tainted",
                     json!({"spec": {"taints": [{"key": "t", "effect": "NoSchedule"}]}}),
                 ),
-                node("d-forged", annotated(VOLUMES_DIRECTORY, json!("/v\nforged"))),
+                node("d-forged", annotated(VOLUMES_DIRECTORY_ANNOTATION, json!("/v\nforged"))),
                 node("d-old", annotated(RESTORES_VOLUMES_ANNOTATION, Value::Null)),
                 node("e-busy", json!({})),
                 node("f-free", json!({})),
@@ -278,7 +279,7 @@ mod tests {
             (Some("c-tainted"), Some("e-busy"), None, None, "c-tainted"),
             (Some("a-down"), None, None, None, "the node a-down is not Ready"),
             (Some("x"), None, None, None, "the node x does not exist"),
-            (Some("d-forged"), None, None, None, VOLUMES_DIRECTORY),
+            (Some("d-forged"), None, None, None, VOLUMES_DIRECTORY_ANNOTATION),
             (None, Some("d-old"), None, None, "cannot restore volumes"),
         ] {
             let preferences = Preferences {

@@ -5,11 +5,14 @@ use api::Object as _;
 use api::core::v1::{Node, PersistentVolume, Pod};
 use api::storage::v1::StorageClass;
 use jiff::{SignedDuration, Timestamp};
-use keelson_api::names::RESTORES_VOLUMES_ANNOTATION;
+use keelson_api::names::{
+    LOCAL_PROVISIONER, MOVE_ANNOTATION, RESTORE_ORIGIN_ANNOTATION, RESTORES_VOLUMES_ANNOTATION, VOLUME_NODE_LABEL,
+    VOLUMES_DIRECTORY_ANNOTATION,
+};
 use keelson_api::volume_backup::StoredBackup;
+use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::BackupStatus;
-use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION};
-use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONER, VOLUMES_DIRECTORY};
+use local_volumes::restore::ExistingData;
 
 /// A kubelet creates an empty volume only under the name `pvc-UID`, so no pod can start on this one without its data.
 pub const RESTORED_VOLUME_PREFIX: &str = "pvc-restored-";
@@ -19,7 +22,7 @@ pub const TERMINATION_TIME: SignedDuration = SignedDuration::from_mins(10);
 /// `claim` is the volume's, for the messages.
 pub fn check_replaceable(claim: &str, volume: &PersistentVolume) -> Result<()> {
     ensure!(
-        !volume.annotations().contains_key(local_volumes::MOVE),
+        !volume.annotations().contains_key(MOVE_ANNOTATION),
         "{claim} is being moved; finish or cancel the move first"
     );
     // Its old node would take a relocation for the deletion, and remove the data.
@@ -51,12 +54,14 @@ pub fn check_fits(claim: &str, volume: &PersistentVolume, backup: &StoredBackup)
 
 /// Checks the class of a claim that the restore creates.
 pub fn check_class<'a>(class: Option<&'a StorageClass>, backup: &StoredBackup) -> Result<&'a StorageClass> {
-    class.filter(|class| class.provisioner == PROVISIONER).ok_or_else(|| {
-        anyhow::anyhow!(
-            "the backup's StorageClass {:?} no longer exists, or has another provisioner; create it again",
-            backup.storage_class_name
-        )
-    })
+    class
+        .filter(|class| class.provisioner == LOCAL_PROVISIONER)
+        .ok_or_else(|| {
+            anyhow::anyhow!(
+                "the backup's StorageClass {:?} no longer exists, or has another provisioner; create it again",
+                backup.storage_class_name
+            )
+        })
 }
 
 /// What to know before a restore of the backup, together with `restored - 1` others of its group.
@@ -96,7 +101,10 @@ pub fn directory_on<'a>(node: &'a Node, class: Option<&'a StorageClass>) -> Resu
         "the kubelet of {name} cannot restore volumes; upgrade it"
     );
     let of_class = class.and_then(|class| class.parameters.as_ref()?.get("path"));
-    let of_node = node.annotations().get(VOLUMES_DIRECTORY).map_or("", String::as_str);
+    let of_node = node
+        .annotations()
+        .get(VOLUMES_DIRECTORY_ANNOTATION)
+        .map_or("", String::as_str);
     local_volumes::volumes_directory(of_class.map(String::as_str), of_node, name).map_err(anyhow::Error::msg)
 }
 
@@ -116,8 +124,8 @@ pub fn has_no_data(volume: &PersistentVolume) -> bool {
 
 /// Also true if an unfinished restore has already assigned the volume to that node.
 pub fn is_relocation(volume: &PersistentVolume, node: &str) -> bool {
-    volume.labels().get(NODE_LABEL).is_none_or(|own| own != node)
-        || volume.annotations().contains_key(ORIGIN_ANNOTATION)
+    volume.labels().get(VOLUME_NODE_LABEL).is_none_or(|own| own != node)
+        || volume.annotations().contains_key(RESTORE_ORIGIN_ANNOTATION)
 }
 
 /// What a restore on `node` does with data that it finds there. It deletes none that changes after `limit`.
@@ -212,7 +220,7 @@ mod tests {
             (json!({"spec": {"capacity": {"storage": "1Ki"}}}), "larger than"),
             (json!({"spec": {"volumeMode": "Block"}}), "volumeMode Filesystem"),
             (
-                json!({"metadata": {"annotations": {local_volumes::MOVE: "{}"}}}),
+                json!({"metadata": {"annotations": {MOVE_ANNOTATION: "{}"}}}),
                 "being moved",
             ),
         ] {

@@ -155,8 +155,10 @@ fn result(claims: &[ClaimBackup], objects: u32, gap: Option<String>) -> State {
 
 #[cfg(test)]
 mod tests {
-    use keelson_api::names::{BACKUP_POLICY_ANNOTATION, BACKUP_STATUS_ANNOTATION};
-    use local_volumes::{NODE_LABEL, PROVISIONED_BY, PROVISIONER};
+    use keelson_api::names::{
+        BACKUP_POLICY_ANNOTATION, BACKUP_STATUS_ANNOTATION, LOCAL_PROVISIONER, VOLUME_NODE_LABEL,
+    };
+    use local_volumes::PROVISIONED_BY;
     use serde_json::json;
 
     use super::*;
@@ -171,9 +173,9 @@ mod tests {
             ("shop", "Bound", "", "{}", None),
             ("shop", "Bound", policy, r#"{"hasNoData": true}"#, None),
         ] {
-            let annotations = json!({PROVISIONED_BY: PROVISIONER, BACKUP_POLICY_ANNOTATION: policy, BACKUP_STATUS_ANNOTATION: report});
+            let annotations = json!({PROVISIONED_BY: LOCAL_PROVISIONER, BACKUP_POLICY_ANNOTATION: policy, BACKUP_STATUS_ANNOTATION: report});
             let volume = LocalVolume::from_object(json!({
-                "metadata": {"name": "v", "labels": {NODE_LABEL: "n"}, "annotations": annotations},
+                "metadata": {"name": "v", "labels": {VOLUME_NODE_LABEL: "n"}, "annotations": annotations},
                 "spec": {"claimRef": {"namespace": namespace, "name": "a.b", "uid": "1"}},
                 "status": {"phase": phase},
             }));

@@ -14,13 +14,14 @@ use api::{GroupVersionResource, Object, ObjectKey};
 use client::{Client, CustomObject, DeleteParams, DynamicApi, EventRecorder, EventType, Informer, ListParams, Patch};
 use controller::{Action, Error, Queue};
 use jiff::Timestamp;
+use keelson_api::names::LOCAL_PROVISIONER;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 use self::objects::{API_VERSION, CLASSES, CONTENTS, GROUP, SNAPSHOTS, get, name, text};
 use self::plan::{ContentState, SnapshotAction, SnapshotState};
+use super::persistent_volume::bound_volume;
 use super::persistent_volume::copy::{self, DataSource};
-use super::persistent_volume::{PROVISIONER, bound_volume};
 use kube_controller_manager_shared::custom_resources;
 use kube_controller_manager_shared::indexes::node_of;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup, NAMESPACE, SharedInformer};
@@ -73,7 +74,7 @@ fn watch(setup: &mut ControllerSetup, queue: &Queue<ObjectKey>) {
     });
     let waking = queue.clone();
     contents.on_event(move |event| {
-        if event.object().spec["driver"] == PROVISIONER {
+        if event.object().spec["driver"] == LOCAL_PROVISIONER {
             waking.add(event.object().key());
             waking.add(key_of(&event.object().spec["volumeSnapshotRef"]));
         }

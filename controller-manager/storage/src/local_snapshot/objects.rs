@@ -3,9 +3,8 @@
 use api::At;
 use client::{Client, ResourcePath};
 use controller::Error;
+use keelson_api::names::LOCAL_PROVISIONER;
 use serde_json::Value;
-
-use crate::persistent_volume::PROVISIONER;
 
 pub(super) const GROUP: &str = "snapshot.storage.k8s.io";
 pub(super) const API_VERSION: &str = "snapshot.storage.k8s.io/v1";
@@ -62,7 +61,7 @@ pub(super) fn content_name(snapshot: &Value) -> String {
 }
 
 pub(super) fn is_local(content: &Value) -> bool {
-    content["spec"]["driver"] == PROVISIONER
+    content["spec"]["driver"] == LOCAL_PROVISIONER
 }
 
 /// A tenant can name any content in a snapshot, so only the content's side proves a binding.

@@ -6,11 +6,12 @@ use api::Object;
 use api::core::v1::{Node, PersistentVolume, ResourceQuota};
 use api::quantity::Quantity;
 use jiff::Timestamp;
+use keelson_api::names::LOCAL_PROVISIONER;
 use predicates::volume::{capacity_bytes, class_of_volume};
 use serde_json::{Value, json};
 
 use super::objects::{self, API_VERSION, CLASSES, CONTENTS, finalizers, is_deleting, name, text};
-use crate::persistent_volume::{PROVISIONER, copy};
+use crate::persistent_volume::copy;
 use kube_controller_manager_shared::indexes::node_of;
 
 /// Finalizer on a VolumeSnapshot of a local volume: Keelson has not cleaned up after it yet.
@@ -124,7 +125,10 @@ fn create_content(state: SnapshotState<'_>) -> Result<SnapshotAction, String> {
         };
     }
     let requested = text(snapshot, "/spec/volumeSnapshotClassName");
-    let mut local = state.classes.iter().filter(|class| class["driver"] == PROVISIONER);
+    let mut local = state
+        .classes
+        .iter()
+        .filter(|class| class["driver"] == LOCAL_PROVISIONER);
     let class = local.find(|class| match requested {
         "" => class["metadata"]["annotations"][IS_DEFAULT] == "true",
         requested => name(class) == requested,
@@ -133,7 +137,7 @@ fn create_content(state: SnapshotState<'_>) -> Result<SnapshotAction, String> {
         let claim = text(snapshot, "/spec/source/persistentVolumeClaimName");
         return match !claim.is_empty() && (requested == DEFAULT_CLASS || !requested.is_empty() && class.is_some()) {
             true => Err(format!(
-                "PersistentVolumeClaim {claim} is not bound to a volume of {PROVISIONER}"
+                "PersistentVolumeClaim {claim} is not bound to a volume of {LOCAL_PROVISIONER}"
             )),
             false => Ok(SnapshotAction::Nothing),
         };
@@ -157,7 +161,7 @@ fn create_content(state: SnapshotState<'_>) -> Result<SnapshotAction, String> {
         "apiVersion": API_VERSION, "kind": "VolumeSnapshotContent",
         "metadata": {"name": objects::content_name(snapshot), "finalizers": [CONTENT_FINALIZER]},
         "spec": {
-            "driver": PROVISIONER, "deletionPolicy": class["deletionPolicy"], "volumeSnapshotClassName": requested,
+            "driver": LOCAL_PROVISIONER, "deletionPolicy": class["deletionPolicy"], "volumeSnapshotClassName": requested,
             "source": {"volumeHandle": source.name()}, "sourceVolumeMode": copy::volume_mode(source),
             "volumeSnapshotRef": {"apiVersion": API_VERSION, "kind": "VolumeSnapshot",
                 "namespace": metadata["namespace"], "name": metadata["name"], "uid": metadata["uid"]},
@@ -170,16 +174,16 @@ fn create_content(state: SnapshotState<'_>) -> Result<SnapshotAction, String> {
 fn create_class(requested: &str, classes: &[Value]) -> Result<SnapshotAction, String> {
     let is_replaced = classes
         .iter()
-        .any(|class| class["driver"] == PROVISIONER || name(class) == DEFAULT_CLASS);
+        .any(|class| class["driver"] == LOCAL_PROVISIONER || name(class) == DEFAULT_CLASS);
     if is_replaced || !["", DEFAULT_CLASS].contains(&requested) {
         return Err(format!(
-            "volumeSnapshotClassName must name a VolumeSnapshotClass with the driver {PROVISIONER}"
+            "volumeSnapshotClassName must name a VolumeSnapshotClass with the driver {LOCAL_PROVISIONER}"
         ));
     }
     let class = json!({
         "apiVersion": API_VERSION, "kind": "VolumeSnapshotClass",
         "metadata": {"name": DEFAULT_CLASS, "annotations": {IS_DEFAULT: "true"}},
-        "driver": PROVISIONER, "deletionPolicy": "Delete",
+        "driver": LOCAL_PROVISIONER, "deletionPolicy": "Delete",
     });
     Ok(SnapshotAction::Create(CLASSES, class))
 }
@@ -337,9 +341,9 @@ mod tests {
         let mut world = json!({
             "snapshot": {"metadata": {"namespace": "a", "name": "s", "uid": "2", "finalizers": [SNAPSHOT_FINALIZER]},
                 "spec": {"volumeSnapshotClassName": DEFAULT_CLASS, "source": {"persistentVolumeClaimName": "data"}}},
-            "class": {"metadata": {"name": DEFAULT_CLASS}, "driver": PROVISIONER, "deletionPolicy": "Delete"},
+            "class": {"metadata": {"name": DEFAULT_CLASS}, "driver": LOCAL_PROVISIONER, "deletionPolicy": "Delete"},
             "content": {"metadata": {"name": "c", "uid": "3", "finalizers": [CONTENT_FINALIZER]},
-                "spec": {"driver": PROVISIONER, "deletionPolicy": "Delete",
+                "spec": {"driver": LOCAL_PROVISIONER, "deletionPolicy": "Delete",
                     "volumeSnapshotRef": {"namespace": "a", "name": "s", "uid": "2"}}},
             "volume": {},
         });

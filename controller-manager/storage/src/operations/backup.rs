@@ -6,12 +6,12 @@ use api::core::v1::{Node, PersistentVolume};
 use api::{Object as _, ObjectKey};
 use client::{Client, TypedObject};
 use jiff::{SignedDuration, Timestamp};
-use keelson_api::names::{BACKUP_REQUEST_ANNOTATION, RESTORES_VOLUMES_ANNOTATION};
+use keelson_api::names::{BACKUP_REQUEST_ANNOTATION, LOCAL_PROVISIONER, RESTORES_VOLUMES_ANNOTATION};
 use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec, VolumeBackupStatus, VolumeMode};
 use keelson_api::volume_operation::NODE_ERROR;
+use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
 use local_volumes::restore::RestoreRequest;
-use local_volumes::{JsonAnnotation as _, PROVISIONER};
 use volume_backup::Snapshot;
 
 use super::state::{State, within_int64};
@@ -70,8 +70,9 @@ fn plan(
     let is_same = |volume: &&PersistentVolume| status.volume_name.is_empty() || status.volume_name == volume.name();
     let volume = volume.filter(is_same);
     let Some((volume, node_name)) = volume.zip(volume.and_then(node_of)) else {
-        let message =
-            format!("the PersistentVolumeClaim {claim} does not exist, or is not bound to a volume of {PROVISIONER}");
+        let message = format!(
+            "the PersistentVolumeClaim {claim} does not exist, or is not bound to a volume of {LOCAL_PROVISIONER}"
+        );
         let state = State::Failed("NoLocalVolume", message);
         return Plan { changes, state, status };
     };

@@ -285,6 +285,7 @@ fn cause_of_cancellation(target: &str, objects: &ClusterObjects, status: &Volume
 
 #[cfg(test)]
 mod tests {
+    use keelson_api::names::VOLUME_NODE_LABEL;
     use serde_json::{Value, json};
 
     use super::super::testing::{ID, annotated, merged, node, object, volume};
@@ -378,7 +379,7 @@ mod tests {
         let report = json!({"move-status": {"id": ID, "state": "Installed", "setAside": "/old\u{1b}"}});
         let moved = merged(
             annotated(&report),
-            &json!({"metadata": {"labels": {local_volumes::NODE_LABEL: "n2"}}}),
+            &json!({"metadata": {"labels": {VOLUME_NODE_LABEL: "n2"}}}),
         );
         let objects = cluster(&[moved]);
         for (r#type, is_complete, reason) in [
@@ -413,7 +414,7 @@ mod tests {
             ),
             ("RemovingSource", "n2", "TargetRemoved", "volume directory of n1"),
         ] {
-            let mut objects = cluster(&[json!({"metadata": {"labels": {local_volumes::NODE_LABEL: location}}})]);
+            let mut objects = cluster(&[json!({"metadata": {"labels": {VOLUME_NODE_LABEL: location}}})]);
             objects.nodes.truncate(1);
             let state = plan(&move_to_n2(Some(step), false), &objects).state;
             let is_expected =

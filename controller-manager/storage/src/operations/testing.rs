@@ -3,8 +3,11 @@
 use api::Object;
 use api::core::v1::{Node, PersistentVolume};
 use client::TypedObject;
+use keelson_api::names::{
+    LOCAL_PROVISIONER, MOVES_VOLUMES_ANNOTATION, VOLUME_NODE_LABEL, VOLUMES_DIRECTORY_ANNOTATION,
+};
 use keelson_api::volume_operation::VolumeOperation;
-use local_volumes::{NODE_LABEL, PROVISIONED_BY, PROVISIONER, VOLUMES_DIRECTORY};
+use local_volumes::PROVISIONED_BY;
 use serde_json::{Value, json};
 
 /// The request ID of [`object`].
@@ -29,7 +32,7 @@ pub(super) fn object<K: VolumeOperation>(patch: &Value) -> TypedObject<K> {
 /// `pvc-1` of the claim `shop/data`, on the node `n1`.
 pub(crate) fn volume(patch: &Value) -> PersistentVolume {
     let volume = json!({
-        "metadata": {"name": "pvc-1", "labels": {NODE_LABEL: "n1"}, "annotations": {PROVISIONED_BY: PROVISIONER}},
+        "metadata": {"name": "pvc-1", "labels": {VOLUME_NODE_LABEL: "n1"}, "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}},
         "spec": {
             "accessModes": ["ReadWriteOnce"],
             "capacity": {"storage": "2Ki"},
@@ -59,8 +62,8 @@ pub(super) fn node(name: &str, patch: &Value) -> Node {
     let node = json!({
         "metadata": {"name": name, "annotations": {
             keelson_api::names::RESTORES_VOLUMES_ANNOTATION: local_volumes::set_aside::SUPPORTED,
-            local_volumes::moves::SUPPORTED: "true",
-            VOLUMES_DIRECTORY: format!("/{name}"),
+            MOVES_VOLUMES_ANNOTATION: "true",
+            VOLUMES_DIRECTORY_ANNOTATION: format!("/{name}"),
         }},
         "status": {"conditions": [{"type": "Ready", "status": "True"}]},
     });

@@ -6,10 +6,10 @@ use api::Object;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use api::storage::v1::StorageClass;
 use client::EventType;
-use local_volumes::nfs;
+use keelson_api::names::{LOCAL_PROVISIONER, NFS_PROVISIONER};
 use predicates::volume::{class_of_claim, find_best_match, has_explicit_class, is_bound_or_reserved_for, mismatch};
 
-use super::{BIND_COMPLETED, SELECTED_NODE, copy, local_provisioner};
+use super::{BIND_COMPLETED, SELECTED_NODE, copy};
 use kube_controller_manager_shared::indexes::node_of;
 
 #[derive(Debug)]
@@ -141,7 +141,7 @@ fn plan_unbound(observed: &ClaimState<'_>) -> ClaimAction {
     }
     let is_local = observed
         .class
-        .is_some_and(|class| class.provisioner == local_provisioner::PROVISIONER);
+        .is_some_and(|class| class.provisioner == LOCAL_PROVISIONER);
     if is_local && copy::DataSource::of(claim).is_some() {
         return ClaimAction::Provision;
     }
@@ -166,8 +166,8 @@ fn plan_unbound(observed: &ClaimState<'_>) -> ClaimAction {
             ClaimAction::Wait(Some(claim_event(EventType::Normal, "FailedBinding", message)))
         }
         (name, None) => failed(format!("storageclass.storage.k8s.io {name:?} not found")),
-        (_, Some(class)) if class.provisioner == local_provisioner::PROVISIONER => ClaimAction::Provision,
-        (_, Some(class)) if class.provisioner == nfs::PROVISIONER => ClaimAction::ProvisionNfs,
+        (_, Some(class)) if class.provisioner == LOCAL_PROVISIONER => ClaimAction::Provision,
+        (_, Some(class)) if class.provisioner == NFS_PROVISIONER => ClaimAction::ProvisionNfs,
         (_, Some(class)) if class.provisioner.starts_with("kubernetes.io/") => {
             failed(format!("no volume plugin matched name: {}", class.provisioner))
         }
@@ -180,6 +180,7 @@ mod tests {
     use api::core::v1::{ObjectReference, PersistentVolumeClaimSpec, PersistentVolumeSpec, PersistentVolumeStatus};
 
     use super::*;
+    use crate::persistent_volume::local_provisioner;
 
     fn claim(class: Option<&str>, volume: &str, annotations: &[&str]) -> PersistentVolumeClaim {
         let mut claim = PersistentVolumeClaim::default();
@@ -237,15 +238,12 @@ mod tests {
 
     #[test]
     fn pvc_without_volume_name_is_matched_or_provisioned() {
-        let (ours, waiting) = (
-            class(local_provisioner::PROVISIONER, false),
-            class(local_provisioner::PROVISIONER, true),
-        );
+        let (ours, waiting) = (class(LOCAL_PROVISIONER, false), class(LOCAL_PROVISIONER, true));
         let (old, other) = (
             class("kubernetes.io/no-provisioner", false),
             class("csi.example.com", false),
         );
-        let shared = class(nfs::PROVISIONER, false);
+        let shared = class(NFS_PROVISIONER, false);
         let free = [volume("pv", "fast", None)];
         let kept = [volume("pv", "fast", Some(""))];
         let none: [Arc<PersistentVolume>; 0] = [];
@@ -362,7 +360,7 @@ mod tests {
     fn claim_growth_is_bounded() {
         let volume = |name| Arc::new(PersistentVolume::from_value(growth::seeds::persistent_volume(name)).unwrap());
         let volumes = ["v1", "v2"].map(volume);
-        let class = class(local_provisioner::PROVISIONER, false);
+        let class = class(LOCAL_PROVISIONER, false);
         let mut seed = growth::seeds::persistent_volume_claim();
         seed["status"] = serde_json::json!({"phase": "Bound"});
         growth::Growth::new(seed)

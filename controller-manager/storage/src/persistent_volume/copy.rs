@@ -9,11 +9,13 @@ pub(crate) use keelson_api::names::COPIED_AT_ANNOTATION as COPIED_AT;
 pub(crate) use keelson_api::names::COPY_ERROR_ANNOTATION as ERROR;
 pub(crate) use keelson_api::names::COPY_SOURCE_ANNOTATION as SOURCE;
 pub(crate) use keelson_api::names::VOLUME_NAMESPACE_LABEL as NAMESPACE_LABEL;
-use keelson_api::names::{COPIES_VOLUMES_ANNOTATION, COPY_SOURCE_CLAIM_ANNOTATION};
+use keelson_api::names::{
+    COPIES_VOLUMES_ANNOTATION, COPY_SOURCE_CLAIM_ANNOTATION, LOCAL_PROVISIONER, VOLUME_NODE_LABEL,
+};
 use predicates::volume::{capacity_bytes, requested_bytes};
 
-use super::local_provisioner::{self, NODE_LABEL};
-use super::{PROVISIONED_BY, PROVISIONER};
+use super::PROVISIONED_BY;
+use super::local_provisioner;
 use kube_controller_manager_shared::indexes::node_of;
 
 /// Annotation that you set on a snapshot's PersistentVolume: `true` releases it, and the kubelet then deletes its data.
@@ -135,8 +137,8 @@ pub(crate) fn snapshot_volume(
     let volume = PersistentVolume {
         metadata: ObjectMeta {
             name: Some(name.into()),
-            labels: Some([(NODE_LABEL.into(), node.name().into())].into()),
-            annotations: Some([(PROVISIONED_BY.into(), PROVISIONER.into())].into()),
+            labels: Some([(VOLUME_NODE_LABEL.into(), node.name().into())].into()),
+            annotations: Some([(PROVISIONED_BY.into(), LOCAL_PROVISIONER.into())].into()),
             ..Default::default()
         },
         spec: Some(spec),
@@ -150,7 +152,7 @@ pub(crate) fn snapshot_volume(
 }
 
 fn check_node<'a>(source: &PersistentVolume, node: Option<&'a Node>) -> Result<&'a Node, String> {
-    let name = node_of(source).ok_or_else(|| format!("the source was not provisioned by {PROVISIONER}"))?;
+    let name = node_of(source).ok_or_else(|| format!("the source was not provisioned by {LOCAL_PROVISIONER}"))?;
     let node = node.ok_or_else(|| format!("the source is on node {name}, which no longer exists"))?;
     match node.annotations().contains_key(COPIES_VOLUMES_ANNOTATION) {
         true => Ok(node),
@@ -179,7 +181,7 @@ pub(crate) mod tests {
 
     pub(crate) fn source() -> PersistentVolume {
         let volume = json!({
-            "metadata": {"name": "pvc-1", "labels": {NODE_LABEL: "n"}, "annotations": {PROVISIONED_BY: PROVISIONER}},
+            "metadata": {"name": "pvc-1", "labels": {VOLUME_NODE_LABEL: "n"}, "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}},
             "spec": {"capacity": {"storage": "1Gi"}, "local": {"path": "/v/pvc-1"}, "storageClassName": "standard",
                 "claimRef": {"namespace": "a", "name": "data", "uid": "1"}}});
         PersistentVolume::from_value(volume).unwrap()

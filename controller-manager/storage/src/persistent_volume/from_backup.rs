@@ -61,7 +61,7 @@ pub(crate) fn restored_volume(
 
 #[cfg(test)]
 mod tests {
-    use keelson_api::names::RESTORES_VOLUMES_ANNOTATION;
+    use keelson_api::names::{RESTORES_VOLUMES_ANNOTATION, VOLUMES_DIRECTORY_ANNOTATION};
     use serde_json::json;
 
     use super::super::copy::DataSource;
@@ -98,7 +98,7 @@ mod tests {
             let claim = PersistentVolumeClaim::from_value(claim).unwrap();
             assert_eq!((backup_name(&claim), DataSource::of(&claim)), (Some("a"), None));
             let node = json!({
-                "metadata": {"name": "n", "annotations": {feature: local_volumes::set_aside::SUPPORTED, local_volumes::VOLUMES_DIRECTORY: "/v"}},
+                "metadata": {"name": "n", "annotations": {feature: local_volumes::set_aside::SUPPORTED, VOLUMES_DIRECTORY_ANNOTATION: "/v"}},
                 "status": {"conditions": [{"type": "Ready", "status": "True"}]},
             });
             let found = match volume(

@@ -12,9 +12,7 @@ use api::core::v1::{
 use api::meta::ObjectMeta;
 use api::storage::v1::StorageClass;
 pub(crate) use keelson_api::names::TRACKS_CREATION_ANNOTATION;
-
-pub(super) use local_volumes::NODE_LABEL;
-pub use local_volumes::PROVISIONER;
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_NODE_LABEL, VOLUMES_DIRECTORY_ANNOTATION};
 
 use super::PROVISIONED_BY;
 
@@ -95,13 +93,13 @@ pub(crate) fn named_volume(
         .annotations()
         .get(TRACKS_CREATION_ANNOTATION)
         .map(|value| (TRACKS_CREATION_ANNOTATION.to_owned(), value.clone()));
-    let annotations = [(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned())]
+    let annotations = [(PROVISIONED_BY.to_owned(), LOCAL_PROVISIONER.to_owned())]
         .into_iter()
         .chain(tracked);
     Ok(PersistentVolume {
         metadata: ObjectMeta {
             name: Some(name.clone()),
-            labels: Some([(NODE_LABEL.to_owned(), node.name().to_owned())].into()),
+            labels: Some([(VOLUME_NODE_LABEL.to_owned(), node.name().to_owned())].into()),
             annotations: Some(annotations.collect()),
             ..Default::default()
         },
@@ -127,7 +125,7 @@ pub(crate) fn named_volume(
 /// The parent directory of the class's volumes on the node.
 pub(crate) fn volumes_directory<'a>(class: Option<&'a StorageClass>, node: &'a Node) -> Result<&'a str, String> {
     let of_class = class.and_then(|class| class.parameters.as_ref()?.get(ROOT_PARAMETER));
-    let of_node = node.annotations().get(local_volumes::VOLUMES_DIRECTORY);
+    let of_node = node.annotations().get(VOLUMES_DIRECTORY_ANNOTATION);
     let of_node = of_node.map_or(DEFAULT_ROOT, String::as_str);
     local_volumes::volumes_directory(of_class.map(String::as_str), of_node, node.name())
 }
@@ -262,7 +260,7 @@ mod tests {
     #[test]
     fn node_with_a_malformed_directory_gets_no_volume() {
         let mut node = Node::default();
-        node.metadata.annotations = Some([(local_volumes::VOLUMES_DIRECTORY.into(), "/v\nforged".into())].into());
+        node.metadata.annotations = Some([(VOLUMES_DIRECTORY_ANNOTATION.into(), "/v\nforged".into())].into());
         let refusal = volume(&PersistentVolumeClaim::default(), &StorageClass::default(), &node).unwrap_err();
         assert!(
             refusal.contains("keelson.dev/volumes") && !refusal.contains("forged"),

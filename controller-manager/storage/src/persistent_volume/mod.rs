@@ -24,8 +24,6 @@ use controller::{Action, Error};
 use jiff::Timestamp;
 use prometheus::IntCounterVec;
 
-pub use self::local_provisioner::PROVISIONER;
-
 use self::claim::{ClaimAction, ClaimEvent, ClaimState};
 use self::copy::DataSource;
 use self::local_provisioner::claim_reference;

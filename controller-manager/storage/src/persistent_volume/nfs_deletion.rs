@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::Object;
 use api::core::v1::{Node, PersistentVolume};
 use jiff::Timestamp;
-use local_volumes::{NODE_LABEL, nfs};
+use keelson_api::names::{NFS_PROVISIONER, VOLUME_NODE_LABEL};
 
 use super::{PROVISIONED_BY, nfs_provisioner};
 use kube_controller_manager_shared::nodes;
@@ -20,7 +20,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) fn is_nfs_directory(volume: &PersistentVolume) -> bool {
     let provisioner = volume.annotations().get(PROVISIONED_BY);
-    provisioner.is_some_and(|provisioner| provisioner == nfs::PROVISIONER)
+    provisioner.is_some_and(|provisioner| provisioner == NFS_PROVISIONER)
 }
 
 pub(super) fn is_due(volume: &PersistentVolume) -> bool {
@@ -56,20 +56,21 @@ pub(super) fn choose_node<'a>(volume: &PersistentVolume, nodes: &'a [Arc<Node>],
 
 /// The volume with its label set to `node`, or `None` if it has that value.
 pub(super) fn assigned_to(volume: &PersistentVolume, node: Option<&str>) -> Option<PersistentVolume> {
-    if volume.labels().get(NODE_LABEL).map(String::as_str) == node {
+    if volume.labels().get(VOLUME_NODE_LABEL).map(String::as_str) == node {
         return None;
     }
     let mut assigned = volume.clone();
     let labels = assigned.metadata.labels.get_or_insert_default();
     match node {
-        Some(node) => labels.insert(NODE_LABEL.to_owned(), node.to_owned()),
-        None => labels.remove(NODE_LABEL),
+        Some(node) => labels.insert(VOLUME_NODE_LABEL.to_owned(), node.to_owned()),
+        None => labels.remove(VOLUME_NODE_LABEL),
     };
     Some(assigned)
 }
 
 #[cfg(test)]
 mod tests {
+    use keelson_api::names::PROVISIONS_NFS_ANNOTATION;
     use serde_json::json;
 
     use super::*;
@@ -110,11 +111,11 @@ mod tests {
     #[test]
     fn capable_nodes_take_turns() {
         let nodes = [
-            node("dead", "Unknown", nfs::SUPPORTED, "a"),
+            node("dead", "Unknown", PROVISIONS_NFS_ANNOTATION, "a"),
             node("old", "True", "other", "a"),
-            node("elsewhere", "True", nfs::SUPPORTED, "b"),
-            node("two", "True", nfs::SUPPORTED, "a"),
-            node("one", "True", nfs::SUPPORTED, "a"),
+            node("elsewhere", "True", PROVISIONS_NFS_ANNOTATION, "b"),
+            node("two", "True", PROVISIONS_NFS_ANNOTATION, "a"),
+            node("one", "True", PROVISIONS_NFS_ANNOTATION, "a"),
         ];
         let volume = volume("Released", "Delete");
         let chosen = [0, 60, 359, 360, 660].map(|second| {
@@ -130,7 +131,7 @@ mod tests {
         let unassigned = volume("Released", "Delete");
         assert_eq!(assigned_to(&unassigned, None), None);
         let assigned = assigned_to(&unassigned, Some("one")).unwrap();
-        assert_eq!(assigned.labels()[NODE_LABEL], "one");
+        assert_eq!(assigned.labels()[VOLUME_NODE_LABEL], "one");
         assert_eq!(assigned_to(&assigned, Some("one")), None);
         assert!(assigned_to(&assigned, None).unwrap().labels().is_empty());
     }

@@ -10,6 +10,7 @@ use api::core::v1::{
 };
 use api::meta::ObjectMeta;
 use api::storage::v1::StorageClass;
+use keelson_api::names::{NFS_DIRECTORY_MODE_ANNOTATION, NFS_PROVISIONER, PROVISIONS_NFS_ANNOTATION};
 use local_volumes::nfs;
 
 use super::local_provisioner::{TRACKS_CREATION_ANNOTATION, claim_reference};
@@ -37,9 +38,12 @@ pub(super) fn volume(
     let claim_name: String = claim.name().chars().take(MAX_CLAIM_NAME_CHARS).collect();
     let path = format!("{}/{}-{claim_name}-{name}", parameters.path, claim.namespace());
     let annotations = [
-        (PROVISIONED_BY.to_owned(), nfs::PROVISIONER.to_owned()),
+        (PROVISIONED_BY.to_owned(), NFS_PROVISIONER.to_owned()),
         (TRACKS_CREATION_ANNOTATION.to_owned(), "true".to_owned()),
-        (nfs::DIRECTORY_MODE.to_owned(), format!("{:04o}", parameters.mode)),
+        (
+            NFS_DIRECTORY_MODE_ANNOTATION.to_owned(),
+            format!("{:04o}", parameters.mode),
+        ),
     ];
     Ok(PersistentVolume {
         metadata: ObjectMeta {
@@ -69,7 +73,7 @@ pub(super) fn volume(
 
 /// Whether the node's kubelet creates and removes the directories.
 pub(super) fn is_supported_by(node: &Node) -> bool {
-    node.annotations().contains_key(nfs::SUPPORTED)
+    node.annotations().contains_key(PROVISIONS_NFS_ANNOTATION)
 }
 
 struct Parameters {
@@ -208,14 +212,17 @@ mod tests {
         merge_patch(&mut claim, claim_patch);
         let mut class = json!({
             "metadata": {"name": "shared"},
-            "provisioner": nfs::PROVISIONER,
+            "provisioner": NFS_PROVISIONER,
             "parameters": {"server": "nas", "path": "/srv/k8s/"},
         });
         merge_patch(&mut class, class_patch);
         volume(
             &PersistentVolumeClaim::from_value(claim).unwrap(),
             &StorageClass::from_value(class).unwrap(),
-            &[node("new", json!({nfs::SUPPORTED: "true"})), node("old", json!({}))],
+            &[
+                node("new", json!({PROVISIONS_NFS_ANNOTATION: "true"})),
+                node("old", json!({})),
+            ],
         )
     }
 
@@ -231,7 +238,7 @@ mod tests {
             ),
         ] {
             let volume = provision(&json!({}), &json!({"parameters": parameters})).unwrap();
-            assert_eq!(volume.annotations()[nfs::DIRECTORY_MODE], mode);
+            assert_eq!(volume.annotations()[NFS_DIRECTORY_MODE_ANNOTATION], mode);
             assert!(volume.labels().is_empty());
             let spec = volume.spec.unwrap();
             assert_eq!(spec.node_affinity, None);

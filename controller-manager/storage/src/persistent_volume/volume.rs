@@ -2,8 +2,9 @@
 
 use api::Object;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use keelson_api::names::LOCAL_PROVISIONER;
 
-use super::{PROVISIONED_BY, copy, local_provisioner, recycle};
+use super::{PROVISIONED_BY, copy, recycle};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum VolumeAction {
@@ -75,7 +76,7 @@ fn reclaim(volume: &PersistentVolume) -> ReclaimAction {
         },
         // The node's kubelet deletes the directory and then the PV; a CSI driver deletes its own volumes.
         ("Delete", Some(provisioner))
-            if provisioner == local_provisioner::PROVISIONER || !provisioner.starts_with("kubernetes.io/") =>
+            if provisioner == LOCAL_PROVISIONER || !provisioner.starts_with("kubernetes.io/") =>
         {
             ReclaimAction::Leave
         }
@@ -148,11 +149,7 @@ mod tests {
             (volume(Some("u"), "Delete", csi), Some(claim("other")), left.clone()),
             (volume(Some("u"), "Retain", None), None, left.clone()),
             (volume(Some("u"), "Delete", csi), None, left.clone()),
-            (
-                volume(Some("u"), "Delete", Some(local_provisioner::PROVISIONER)),
-                None,
-                left,
-            ),
+            (volume(Some("u"), "Delete", Some(LOCAL_PROVISIONER)), None, left),
         ] {
             assert_eq!(plan(&volume, claim.as_ref()), expected, "{volume:?}");
         }

@@ -11,9 +11,9 @@ use api::meta::ObjectMeta;
 use api::{Object as _, ObjectKey};
 use client::{Cache, Client, DeleteParams, Event, ListParams, TypedObject};
 use controller::{Action, Error};
+use keelson_api::names::LOCAL_PROVISIONER;
 use keelson_api::set_aside_volume::{SetAsideVolumeSpec, SetAsideVolumeStatus};
 use keelson_api::volume_inventory::VolumeInventorySpec;
-use local_volumes::PROVISIONER;
 use serde_json::json;
 
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup, NODE, SharedInformer};
@@ -158,7 +158,7 @@ impl SetAsideController {
 
     fn directories(&self) -> Vec<String> {
         let classes = self.caches.storage_classes.list();
-        let own = classes.iter().filter(|class| class.provisioner == PROVISIONER);
+        let own = classes.iter().filter(|class| class.provisioner == LOCAL_PROVISIONER);
         let paths = own.filter_map(|class| class.parameters.as_ref()?.get("path").cloned());
         Vec::from_iter(BTreeSet::from_iter(paths))
     }

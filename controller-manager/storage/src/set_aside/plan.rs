@@ -9,10 +9,10 @@ use std::sync::Arc;
 use api::core::v1::PersistentVolume;
 use api::{Object as _, ObjectKey};
 use client::TypedObject;
+use keelson_api::names::{MOVE_ANNOTATION, RESTORE_ORIGIN_ANNOTATION};
 use keelson_api::set_aside_volume::{SetAsideVolumeSpec, SetAsideVolumeStatus};
 use keelson_api::volume_inventory::{SetAsideData, VolumeInventorySpec};
 use local_volumes::moves::printable;
-use local_volumes::restore::ORIGIN_ANNOTATION;
 use local_volumes::set_aside::{DataName, previous_nodes};
 use sha2::{Digest as _, Sha256};
 
@@ -71,7 +71,8 @@ impl ObservedNode<'_> {
         let claim = repository_of(&volume).filter(|_| is_bound)?;
         let on_other_node = node_of(&volume)? != node;
         let annotations = volume.annotations();
-        let may_return = annotations.contains_key(ORIGIN_ANNOTATION) || annotations.contains_key(local_volumes::MOVE);
+        let may_return =
+            annotations.contains_key(RESTORE_ORIGIN_ANNOTATION) || annotations.contains_key(MOVE_ANNOTATION);
         if name.replaced_by.is_none() && (!on_other_node || may_return) {
             return None;
         }

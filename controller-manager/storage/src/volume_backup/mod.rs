@@ -17,11 +17,12 @@ use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType, ListP
 use controller::{Action, Error, Queue};
 use jiff::Timestamp;
 use keelson_api::backup_schedule::{BackupScheduleSpec, READY};
+use keelson_api::names::{RESTORE_ORIGIN_ANNOTATION, VOLUME_NODE_LABEL};
 use keelson_api::volume_backup::VolumeBackupSpec;
 use keelson_api::volume_restore::VolumeRestoreSpec;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::BackupPolicy;
-use local_volumes::restore::{ORIGIN_ANNOTATION, RestoreRequest};
+use local_volumes::restore::RestoreRequest;
 use local_volumes::state::VolumeState;
 use parking_lot::Mutex;
 use volume_backup::secrets::{self, NodeCredentials};
@@ -193,11 +194,11 @@ impl VolumeBackupController {
             let mut volume = PersistentVolume::clone(&volume);
             let annotations = volume.metadata.annotations.get_or_insert_default();
             annotations.remove(RestoreRequest::KEY);
-            let origin = annotations.remove(ORIGIN_ANNOTATION);
+            let origin = annotations.remove(RESTORE_ORIGIN_ANNOTATION);
             let origin = origin
                 .and_then(|text| text.parse::<serde_json::Value>().ok())
                 .unwrap_or_default();
-            if let Some(node) = origin["metadata"]["labels"][local_volumes::NODE_LABEL].as_str() {
+            if let Some(node) = origin["metadata"]["labels"][VOLUME_NODE_LABEL].as_str() {
                 local_volumes::set_aside::add_previous_node(annotations, node);
             }
             let updated = self.client.api::<PersistentVolume>().update(&volume).await;

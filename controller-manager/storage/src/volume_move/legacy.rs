@@ -4,9 +4,10 @@ use api::Object as _;
 use api::core::v1::{LocalVolumeSource, Node, ObjectReference, PersistentVolume, PersistentVolumeSpec};
 use api::meta::ObjectMeta;
 use client::{Client, Patch};
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_NODE_LABEL};
 use local_volumes::legacy::{MoveOrder, needs_helpers};
 use local_volumes::task::Task;
-use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
+use local_volumes::{JsonAnnotation as _, PROVISIONED_BY};
 use serde_json::json;
 
 use super::objects::annotate;
@@ -55,8 +56,8 @@ pub(super) fn helper(task: &Task, node: &Node) -> PersistentVolume {
     let mut helper = PersistentVolume {
         metadata: ObjectMeta {
             name: Some(task.name.clone()),
-            labels: Some([(NODE_LABEL.to_owned(), node.name().to_owned())].into()),
-            annotations: Some([(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned())].into()),
+            labels: Some([(VOLUME_NODE_LABEL.to_owned(), node.name().to_owned())].into()),
+            annotations: Some([(PROVISIONED_BY.to_owned(), LOCAL_PROVISIONER.to_owned())].into()),
             ..ObjectMeta::default()
         },
         spec: Some(PersistentVolumeSpec {

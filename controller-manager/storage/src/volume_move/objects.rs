@@ -4,12 +4,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use api::Object as _;
 use api::core::v1::{Node, PersistentVolume};
+use keelson_api::names::VOLUME_NODE_LABEL;
 use keelson_api::volume_backup::VolumeMode;
 use keelson_api::volume_task::{Receive, VolumeTaskSpec};
+use local_volumes::JsonAnnotation;
 use local_volumes::legacy::needs_helpers;
 use local_volumes::moves::{MovePhase, MoveRequest, VolumeLocation};
 use local_volumes::task::Task;
-use local_volumes::{JsonAnnotation, NODE_LABEL};
 
 use crate::persistent_volume::copy;
 use crate::persistent_volume::local_provisioner::node_affinity;
@@ -80,7 +81,7 @@ pub(super) fn switched(
 /// Returns the previous location.
 pub(crate) fn relocate(volume: &mut PersistentVolume, node: &str, location: &VolumeLocation) -> VolumeLocation {
     let labels = volume.metadata.labels.get_or_insert_default();
-    labels.insert(NODE_LABEL.to_owned(), node.to_owned());
+    labels.insert(VOLUME_NODE_LABEL.to_owned(), node.to_owned());
     let spec = volume.spec.get_or_insert_default();
     let affinity = serde_json::from_value(location.node_affinity.clone()).ok();
     let previous_affinity = std::mem::replace(&mut spec.node_affinity, affinity);

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use api::Object as _;
 use api::core::v1::{Node, PersistentVolume};
 use api::storage::v1::StorageClass;
+use keelson_api::names::MOVE_ANNOTATION;
 use keelson_api::volume_task::{VolumeTaskSpec, VolumeTaskType};
+use local_volumes::JsonAnnotation as _;
 use local_volumes::moves::{MovePhase, MoveRequest, MoveState, MoveStatus, printable};
 use local_volumes::restore::RestoreRequest;
 use local_volumes::task::Task;
-use local_volumes::{JsonAnnotation as _, MOVE};
 
 use super::legacy;
 use super::objects::{self, annotate, remove_annotation, task_name};
@@ -165,7 +166,7 @@ impl ObservedMove<'_> {
 
     fn add_members(&self, request: &MoveRequest) -> Vec<MoveChange> {
         let volumes = request.volumes.iter().filter_map(|name| self.volume(name));
-        let missing = volumes.filter(|volume| !volume.annotations().contains_key(MOVE));
+        let missing = volumes.filter(|volume| !volume.annotations().contains_key(MOVE_ANNOTATION));
         let add = |volume: &PersistentVolume| {
             let mut volume = volume.clone();
             annotate(&mut volume, request);
@@ -348,7 +349,7 @@ impl ObservedMove<'_> {
         let mut changes = Vec::new();
         for member in members.iter().rev() {
             let mut volume = member.volume.clone();
-            remove_annotation(&mut volume, MOVE);
+            remove_annotation(&mut volume, MOVE_ANNOTATION);
             if member.is_installed() {
                 changes.extend(self.order_to_remove_source(member));
             } else {
@@ -429,7 +430,7 @@ fn obstacle(volume: &PersistentVolume, request: &MoveRequest) -> Option<&'static
         Some("is on another node")
     } else if RestoreRequest::pending(volume.annotations()).is_some() {
         Some("is being restored")
-    } else if volume.annotations().contains_key(MOVE) && own_request.is_none_or(|own| own.id != request.id) {
+    } else if volume.annotations().contains_key(MOVE_ANNOTATION) && own_request.is_none_or(|own| own.id != request.id) {
         Some("is part of another move")
     } else {
         None

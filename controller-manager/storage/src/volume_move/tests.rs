@@ -2,10 +2,13 @@ use std::sync::Arc;
 
 use api::Object as _;
 use api::core::v1::{Node, PersistentVolume, Pod};
+use keelson_api::names::{
+    LOCAL_PROVISIONER, MOVE_ANNOTATION, MOVES_VOLUMES_ANNOTATION, VOLUME_NODE_LABEL, VOLUMES_DIRECTORY_ANNOTATION,
+};
 use keelson_api::volume_task::{VolumeTaskSpec, VolumeTaskType};
-use local_volumes::moves::{MovePhase, MoveRequest, MoveState, MoveStatus, SUPPORTED, SUPPORTS_TASKS, holds_pods};
+use local_volumes::moves::{MovePhase, MoveRequest, MoveState, MoveStatus, SUPPORTS_TASKS, holds_pods};
 use local_volumes::task::Task;
-use local_volumes::{JsonAnnotation as _, MOVE, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
+use local_volumes::{JsonAnnotation as _, PROVISIONED_BY};
 use serde_json::{Value, json};
 
 use super::objects::annotate;
@@ -28,7 +31,7 @@ struct Model {
 
 fn node(name: &str, ready: &str) -> Arc<Node> {
     let node = json!({
-        "metadata": {"name": name, "annotations": {"keelson.dev/volumes": format!("/{name}"), SUPPORTED: SUPPORTS_TASKS}},
+        "metadata": {"name": name, "annotations": {"keelson.dev/volumes": format!("/{name}"), MOVES_VOLUMES_ANNOTATION: SUPPORTS_TASKS}},
         "status": {
             "addresses": [{"type": "InternalIP", "address": "2001:db8::1"}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
@@ -40,7 +43,7 @@ fn node(name: &str, ready: &str) -> Arc<Node> {
 
 fn volume(name: &str) -> Arc<PersistentVolume> {
     let volume = json!({
-        "metadata": {"name": name, "labels": {NODE_LABEL: "n1"}, "annotations": {PROVISIONED_BY: PROVISIONER}},
+        "metadata": {"name": name, "labels": {VOLUME_NODE_LABEL: "n1"}, "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}},
         "spec": {
             "capacity": {"storage": "1Gi"},
             "local": {"path": format!("/n1/{name}")},
@@ -140,7 +143,7 @@ impl Model {
     fn roll_back(&mut self, index: usize) {
         let metadata = &mut Arc::make_mut(&mut self.nodes[index]).metadata;
         let annotations = metadata.annotations.get_or_insert_default();
-        annotations.insert(SUPPORTED.into(), "true".into());
+        annotations.insert(MOVES_VOLUMES_ANNOTATION.into(), "true".into());
     }
 
     fn position(&self, task: &Task) -> Option<usize> {
@@ -153,7 +156,7 @@ impl Model {
     }
 
     fn locations(&self) -> [&str; 2] {
-        VOLUMES.map(|name| self.get(name).unwrap().labels()[NODE_LABEL].as_str())
+        VOLUMES.map(|name| self.get(name).unwrap().labels()[VOLUME_NODE_LABEL].as_str())
     }
 
     /// Applies only the first change of a plan, as if the controller were killed after each write.
@@ -204,8 +207,8 @@ impl Model {
         for name in VOLUMES {
             let Some(found) = self.get(name) else { continue };
             assert_eq!(found.spec, volume(name).spec, "{reason}");
-            assert_eq!(found.labels()[NODE_LABEL], "n1", "{reason}");
-            assert!(!found.annotations().contains_key(MOVE), "{reason}");
+            assert_eq!(found.labels()[VOLUME_NODE_LABEL], "n1", "{reason}");
+            assert!(!found.annotations().contains_key(MOVE_ANNOTATION), "{reason}");
             let status = MoveStatus::from_annotations(found.annotations()).unwrap();
             assert!(status.error.as_ref().unwrap().contains(reason), "{reason}: {status:?}");
         }
@@ -457,7 +460,7 @@ fn move_waits_while_the_target_names_a_malformed_directory() {
         .metadata
         .annotations
         .get_or_insert_default();
-    annotations.insert(local_volumes::VOLUMES_DIRECTORY.into(), "/n2\nforged".into());
+    annotations.insert(VOLUMES_DIRECTORY_ANNOTATION.into(), "/n2\nforged".into());
     model.settle();
     assert_eq!(model.task(INCOMING[0]), None);
     let status = MoveStatus::from_annotations(model.get("pvc-a").unwrap().annotations()).unwrap();

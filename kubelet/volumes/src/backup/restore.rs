@@ -16,6 +16,7 @@ use api::Object as _;
 use api::core::v1::PersistentVolume;
 use client::ListParams;
 use jiff::Timestamp;
+use keelson_api::names::VOLUME_NODE_LABEL;
 use local_volumes::Progress;
 use local_volumes::restore::{ExistingData, RestoreRequest};
 use local_volumes::set_aside::{DataName, KEEP_FOR};
@@ -102,7 +103,7 @@ async fn install(job: &Job, request: &RestoreRequest, source: PathBuf) -> anyhow
 async fn read_if_requested(job: &Job, request: &RestoreRequest) -> anyhow::Result<Option<PersistentVolume>> {
     // A node can get a volume only through a pod, but it can list its own.
     let params = ListParams::default()
-        .labels(&format!("{}={}", local_volumes::NODE_LABEL, job.context.node))
+        .labels(&format!("{VOLUME_NODE_LABEL}={}", job.context.node))
         .fields(&format!("metadata.name={}", job.name));
     let listed = job.context.client.api::<PersistentVolume>().list(&params).await?;
     let is_requested =

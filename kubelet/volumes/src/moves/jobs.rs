@@ -337,6 +337,8 @@ impl VolumeMover {
 
 #[cfg(test)]
 mod tests {
+    use keelson_api::names::LOCAL_PROVISIONER;
+
     use super::*;
 
     fn task(r#type: VolumeTaskType, id: &str) -> Task {
@@ -360,7 +362,7 @@ mod tests {
             ..MoveRequest::default()
         };
         let annotations = json!({
-            local_volumes::PROVISIONED_BY: local_volumes::PROVISIONER,
+            local_volumes::PROVISIONED_BY: LOCAL_PROVISIONER,
             MoveRequest::KEY: request.to_text(),
             MoveStatus::KEY: json!({"id": "a", "state": state}).to_string(),
         });

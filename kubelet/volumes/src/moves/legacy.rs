@@ -2,9 +2,10 @@
 
 use api::core::v1::PersistentVolume;
 use client::{Client, DeleteParams, ListParams, Patch};
+use keelson_api::names::VOLUME_NODE_LABEL;
+use local_volumes::JsonAnnotation as _;
 use local_volumes::moves::MoveStatus;
 use local_volumes::task::Task;
-use local_volumes::{JsonAnnotation as _, NODE_LABEL};
 use serde_json::json;
 
 pub(super) async fn report(client: &Client, helper: &Task) -> client::Result<()> {
@@ -12,7 +13,7 @@ pub(super) async fn report(client: &Client, helper: &Task) -> client::Result<()>
     if helper.is_complete {
         // A node may delete volumes only through a selector for its own.
         let only = ListParams::default()
-            .labels(&format!("{NODE_LABEL}={}", helper.spec.node_name))
+            .labels(&format!("{VOLUME_NODE_LABEL}={}", helper.spec.node_name))
             .fields(&format!("metadata.name={}", helper.name));
         return api.delete_collection(&only, &DeleteParams::default()).await;
     }

@@ -156,6 +156,7 @@ fn begin_pass(volumes: &NodeVolumes, outgoing: &OutgoingMove, request: &PassRequ
 
 #[cfg(test)]
 mod tests {
+    use keelson_api::names::{LOCAL_PROVISIONER, MOVE_ANNOTATION};
     use serde_json::json;
 
     use super::*;
@@ -169,8 +170,8 @@ mod tests {
             ..MoveRequest::default()
         };
         let annotations = json!({
-            local_volumes::PROVISIONED_BY: local_volumes::PROVISIONER,
-            local_volumes::MOVE: request.to_text(),
+            local_volumes::PROVISIONED_BY: LOCAL_PROVISIONER,
+            MOVE_ANNOTATION: request.to_text(),
         });
         let volume = json!({
             "metadata": {"name": "pvc-1", "annotations": annotations},

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use api::Object as _;
 use api::core::v1::{NFSVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod};
 use jiff::Timestamp;
+use keelson_api::names::{NFS_DIRECTORY_MODE_ANNOTATION, NFS_PROVISIONER};
 use local_volumes::{PROVISIONED_BY, nfs};
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, fchmod, mkdirat};
@@ -32,7 +33,7 @@ impl NfsDirectory {
     /// `None` for other volumes.
     pub(super) fn from_volume(volume: &PersistentVolume) -> Option<Self> {
         let annotations = volume.annotations();
-        if annotations.get(PROVISIONED_BY)? != nfs::PROVISIONER {
+        if annotations.get(PROVISIONED_BY)? != NFS_PROVISIONER {
             return None;
         }
         let source = volume.spec.as_ref()?.nfs.as_ref()?;
@@ -42,7 +43,7 @@ impl NfsDirectory {
             return None;
         }
         let mode = annotations
-            .get(nfs::DIRECTORY_MODE)
+            .get(NFS_DIRECTORY_MODE_ANNOTATION)
             .and_then(|mode| nfs::parse_mode(mode));
         Some(Self {
             parent: NFSVolumeSource {
@@ -158,7 +159,7 @@ mod tests {
     use super::*;
 
     fn directory(name: &str, path: &str, provisioner: &str) -> Option<NfsDirectory> {
-        let annotations = json!({PROVISIONED_BY: provisioner, nfs::DIRECTORY_MODE: "0772"});
+        let annotations = json!({PROVISIONED_BY: provisioner, NFS_DIRECTORY_MODE_ANNOTATION: "0772"});
         let volume = json!({
             "metadata": {"name": name, "annotations": annotations},
             "spec": {"nfs": {"server": "nas", "path": path}},
@@ -169,13 +170,13 @@ mod tests {
     #[test]
     fn only_a_directory_named_after_the_volume_is_managed() {
         for (name, path, provisioner, parent) in [
-            ("pvc-1", "/srv/shop-a-pvc-1", nfs::PROVISIONER, Some("/srv")),
-            ("pvc-1", "/shop-a-pvc-1", nfs::PROVISIONER, Some("/")),
+            ("pvc-1", "/srv/shop-a-pvc-1", NFS_PROVISIONER, Some("/srv")),
+            ("pvc-1", "/shop-a-pvc-1", NFS_PROVISIONER, Some("/")),
             ("pvc-1", "/srv/shop-a-pvc-1", "example.com/nfs", None),
-            ("pvc-1", "/srv", nfs::PROVISIONER, None),
-            ("pvc-1", "/srv/shop-a-pvc-1/..", nfs::PROVISIONER, None),
-            ("pvc-1", "/srv/shop-a-pvc-1/", nfs::PROVISIONER, None),
-            ("home", "/home", nfs::PROVISIONER, None),
+            ("pvc-1", "/srv", NFS_PROVISIONER, None),
+            ("pvc-1", "/srv/shop-a-pvc-1/..", NFS_PROVISIONER, None),
+            ("pvc-1", "/srv/shop-a-pvc-1/", NFS_PROVISIONER, None),
+            ("home", "/home", NFS_PROVISIONER, None),
         ] {
             let found = directory(name, path, provisioner).map(|directory| directory.parent.path);
             assert_eq!(found.as_deref(), parent, "{path}");
@@ -186,7 +187,7 @@ mod tests {
     fn repeated_creation_sets_the_mode_only_of_an_empty_directory() -> io::Result<()> {
         let export = tempfile::tempdir()?;
         let parent = walk::open_root(export.path())?;
-        let directory = directory("pvc-1", "/srv/pvc-1", nfs::PROVISIONER).unwrap();
+        let directory = directory("pvc-1", "/srv/pvc-1", NFS_PROVISIONER).unwrap();
         let path = export.path().join("pvc-1");
         let mode = || fs::metadata(&path).unwrap().permissions().mode() & 0o7777;
         directory.create_in(&parent)?;
@@ -205,7 +206,7 @@ mod tests {
 
     #[test]
     fn only_a_missing_directory_is_reported_as_lost_data() {
-        let directory = directory("pvc-1", "/srv/pvc-1", nfs::PROVISIONER).unwrap();
+        let directory = directory("pvc-1", "/srv/pvc-1", NFS_PROVISIONER).unwrap();
         for (output, is_lost) in [
             ("reason given by server: No such file or directory", true),
             ("mount.nfs: Connection timed out", false),

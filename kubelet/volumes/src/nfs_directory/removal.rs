@@ -16,7 +16,7 @@ use client::{Cache, Client, DeleteParams, EventRecorder, EventType, ListParams};
 use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
-use local_volumes::NODE_LABEL;
+use keelson_api::names::VOLUME_NODE_LABEL;
 use tokio::task::JoinHandle;
 
 use super::{NfsDirectory, parent};
@@ -109,7 +109,7 @@ impl Remover {
         let _permit = self.servers.acquire(directory.parent.server.clone()).await;
         // The cache may lag behind a change to `Retain`. A node may list its volumes, but not get them.
         let only_this = ListParams::default()
-            .labels(&format!("{NODE_LABEL}={}", self.node))
+            .labels(&format!("{VOLUME_NODE_LABEL}={}", self.node))
             .fields(&format!("metadata.name={}", cached.name()));
         let api = self.client.api::<PersistentVolume>();
         let current = api.list(&only_this).await.context("read the PersistentVolume")?;

@@ -18,8 +18,8 @@ use daemon::Shutdown;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
 use jiff::Timestamp;
+use keelson_api::names::VOLUME_NODE_LABEL;
 use keelson_api::volume_inventory::{VolumeInventorySpec, VolumeInventoryStatus};
-use local_volumes::NODE_LABEL;
 use local_volumes::restore::RestoreRequest;
 
 use crate::NodeVolumes;
@@ -115,7 +115,7 @@ impl Reporter {
         let mut volumes = self.volumes.list();
         if !spec.delete.is_empty() {
             // The cache may not know yet that a volume has returned to the data.
-            let of_node = ListParams::default().labels(&format!("{NODE_LABEL}={}", self.node));
+            let of_node = ListParams::default().labels(&format!("{VOLUME_NODE_LABEL}={}", self.node));
             let listed = self.client.api::<PersistentVolume>().list(&of_node).await;
             volumes.extend(
                 listed

@@ -1,9 +1,10 @@
 //! The data, backups and restores of the built-in provisioner's volumes.
 
 use jiff::Timestamp;
+use keelson_api::names::VOLUME_NODE_LABEL;
 use local_volumes::moves::{MovePhase, MoveState, MoveStatus};
 use local_volumes::state::{PendingRestore, RunningMove, VolumeState};
-use local_volumes::{JsonAnnotation as _, NODE_LABEL, Progress};
+use local_volumes::{JsonAnnotation as _, Progress};
 use serde_json::Value;
 
 use super::storage::lacks_node;
@@ -99,7 +100,7 @@ fn local_volumes(snapshot: &Snapshot) -> impl Iterator<Item = LocalVolume<'_>> {
 
 impl LocalVolume<'_> {
     fn node(&self) -> &str {
-        self.object["metadata"]["labels"][NODE_LABEL].text()
+        self.object["metadata"]["labels"][VOLUME_NODE_LABEL].text()
     }
 
     /// The command `keelson volume ACTION` for this volume.

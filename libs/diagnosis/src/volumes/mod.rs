@@ -3,8 +3,9 @@
 pub(crate) mod usage;
 
 use jiff::Timestamp;
-use local_volumes::state::{CREATED_CONDITION, VolumeState};
-use local_volumes::{NODE_LABEL, PROVISIONED_BY, PROVISIONER, Progress};
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_CREATED_CONDITION, VOLUME_NODE_LABEL};
+use local_volumes::state::VolumeState;
+use local_volumes::{PROVISIONED_BY, Progress};
 use serde::Serialize;
 use serde_json::Value;
 use unstructured::quantity::Quantity;
@@ -59,7 +60,7 @@ pub struct VolumeStateLabel {
 }
 
 pub(crate) fn is_local(volume: &Value) -> bool {
-    volume["metadata"]["annotations"][PROVISIONED_BY] == PROVISIONER
+    volume["metadata"]["annotations"][PROVISIONED_BY] == LOCAL_PROVISIONER
 }
 
 /// The built-in provisioner also uses PersistentVolumes for snapshots, and for the orders of a move.
@@ -82,7 +83,7 @@ pub(crate) fn claim_of<'a>(snapshot: &'a Snapshot, volume: &Value) -> Option<&'a
 }
 
 pub(crate) fn state_of(snapshot: &Snapshot, volume: &Value) -> VolumeState {
-    let created = claim_of(snapshot, volume).map(|claim| claim.condition(CREATED_CONDITION));
+    let created = claim_of(snapshot, volume).map(|claim| claim.condition(VOLUME_CREATED_CONDITION));
     let first_use = created.and_then(|created| created["lastTransitionTime"].text().parse().ok());
     VolumeState::read(&|key| volume["metadata"]["annotations"][key].as_str(), first_use)
 }
@@ -113,7 +114,7 @@ fn is_in_scope(snapshot: &Snapshot, volume: &Value, scope: &Scope<'_>) -> bool {
 
 /// The affinity names a host, which need not be the Node's name.
 fn node_name(volume: &Value) -> Option<&str> {
-    let label = volume["metadata"]["labels"][NODE_LABEL].as_str();
+    let label = volume["metadata"]["labels"][VOLUME_NODE_LABEL].as_str();
     label.filter(|_| is_local(volume)).or_else(|| node_of_volume(volume))
 }
 

@@ -5,8 +5,9 @@ use std::fmt;
 use anyhow::{Context, Result, ensure};
 use api::Object as _;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_NODE_LABEL};
 use local_volumes::restore::RestoreRequest;
-use local_volumes::{JsonAnnotation, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
+use local_volumes::{JsonAnnotation, PROVISIONED_BY};
 use serde_json::{Value, json};
 use volume_backup::RepositoryPath;
 
@@ -75,18 +76,18 @@ impl LocalVolume {
         object
             .annotations()
             .get(PROVISIONED_BY)
-            .filter(|by| *by == PROVISIONER)?;
+            .filter(|by| *by == LOCAL_PROVISIONER)?;
         let claim = object.spec.as_ref()?.claim_ref.as_ref()?;
         Some(Self {
             name: object.name().to_owned(),
-            node: object.labels().get(NODE_LABEL)?.clone(),
+            node: object.labels().get(VOLUME_NODE_LABEL)?.clone(),
             repository: RepositoryPath::new(claim.namespace.as_ref()?, claim.name.as_ref()?, claim.uid.as_ref()?)?,
             object,
         })
     }
 
     pub async fn list(api: &ApiClient) -> Result<Vec<Self>> {
-        let volumes = api.list(VOLUMES, NODE_LABEL).await?;
+        let volumes = api.list(VOLUMES, VOLUME_NODE_LABEL).await?;
         Ok(volumes.into_iter().filter_map(Self::from_object).collect())
     }
 
@@ -103,7 +104,9 @@ impl LocalVolume {
         let volume = api.get_optional(&format!("{VOLUMES}/{volume_name}")).await?;
         // A tenant can name any volume in a claim, so only the volume's side proves the binding.
         let volume = Self::from_object(volume).filter(|volume| claim.uid() == volume.repository.uid);
-        volume.with_context(|| format!("the PersistentVolumeClaim {name} is not bound to a volume of {PROVISIONER}"))
+        volume.with_context(|| {
+            format!("the PersistentVolumeClaim {name} is not bound to a volume of {LOCAL_PROVISIONER}")
+        })
     }
 
     pub async fn reload(&self, api: &ApiClient) -> Result<Self> {

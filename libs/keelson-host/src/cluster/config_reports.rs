@@ -52,6 +52,7 @@ fn unless_forbidden<T: Default>(response: Result<T>) -> Result<T> {
 
 #[cfg(test)]
 mod tests {
+    use keelson_api::names::NODE_REPORT_ANNOTATION;
     use serde_json::json;
 
     use super::*;
@@ -65,7 +66,7 @@ mod tests {
             (false, false, "annotation"),
         ] {
             let annotation = json!({"revision": "annotation", "nodeAgent": is_current_release}).to_string();
-            let node = json!({"metadata": {"annotations": {diagnosis::REPORT_ANNOTATION: annotation}}});
+            let node = json!({"metadata": {"annotations": {NODE_REPORT_ANNOTATION: annotation}}});
             let agent = json!({"status": {"configuration": {"revision": "status"}}});
             let agent = crate::cluster::custom::parse::<NodeAgentSpec>(&agent).unwrap();
             let reports = of(&Node::from_value(node).unwrap(), has_agent.then_some(agent));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use api::Object;
 use api::core::v1::Node;
+use keelson_api::names::NODE_REPORT_ANNOTATION;
 use keelson_api::node_agent::NodeConfiguration;
 use keelson_api::node_operation::Baseline;
 use serde::{Deserialize, Serialize};
@@ -62,7 +63,7 @@ pub struct NodeReport {
 }
 
 fn report(node: &Node) -> Option<NodeReport> {
-    serde_json::from_str(node.annotations().get(diagnosis::REPORT_ANNOTATION)?).ok()
+    serde_json::from_str(node.annotations().get(NODE_REPORT_ANNOTATION)?).ok()
 }
 
 /// Whether the node's release does not read its NodeAgent, so that an action needs SSH.

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 use api::Object;
 use api::core::v1::PersistentVolume;
-use local_volumes::NODE_LABEL;
+use keelson_api::names::VOLUME_NODE_LABEL;
 
 use crate::system::{block_on, output};
 
@@ -27,7 +27,7 @@ fn describe_local(answer: Option<(&str, Result<Vec<PersistentVolume>>)>, directo
         Some((name, Err(error))) => {
             lines.push(format!("cannot ask the cluster for this node's volumes: {error:#}"));
             lines.push(format!(
-                "this host does not record their claims, or volumes outside {}, whose data stays too; an administrator can list them with `kubectl get pv -l {NODE_LABEL}={name}`",
+                "this host does not record their claims, or volumes outside {}, whose data stays too; an administrator can list them with `kubectl get pv -l {VOLUME_NODE_LABEL}={name}`",
                 directory.display()
             ));
             Vec::new()
@@ -55,7 +55,7 @@ pub(super) fn list_own(name: &str) -> Result<Vec<PersistentVolume>> {
     let api = super::client_as("kubelet")?;
     // The only list that a kubelet may read.
     let mut volumes: Vec<PersistentVolume> =
-        block_on(api.list_labeled(VOLUMES_PATH, &format!("{NODE_LABEL}={name}")))??;
+        block_on(api.list_labeled(VOLUMES_PATH, &format!("{VOLUME_NODE_LABEL}={name}")))??;
     // An NFS volume has the label while this node deletes it.
     volumes.retain(|volume| volume.spec.as_ref().is_none_or(|spec| spec.nfs.is_none()));
     Ok(volumes)

@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use api::Object;
 use api::core::v1::{Node, PersistentVolume};
 use api::storage::v1::StorageClass;
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_NODE_LABEL, VOLUMES_DIRECTORY_ANNOTATION};
 
 use super::files;
 use super::node_volumes::local_path;
@@ -31,12 +32,10 @@ fn volumes_in(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 fn directories(classes: &[StorageClass], volumes: &[PersistentVolume], node: &Node) -> BTreeSet<PathBuf> {
-    let classes = classes
-        .iter()
-        .filter(|class| class.provisioner == local_volumes::PROVISIONER);
+    let classes = classes.iter().filter(|class| class.provisioner == LOCAL_PROVISIONER);
     let named = classes
         .filter_map(|class| class.parameters.as_ref()?.get("path"))
-        .chain(node.annotations().get(local_volumes::VOLUMES_DIRECTORY));
+        .chain(node.annotations().get(VOLUMES_DIRECTORY_ANNOTATION));
     let in_use = volumes
         .iter()
         .filter_map(|volume| Path::new(local_path(volume)?).parent());
@@ -49,9 +48,7 @@ fn directories(classes: &[StorageClass], volumes: &[PersistentVolume], node: &No
 /// Records the directories that the copy's node `name` can use. Fails if one has volumes from before the rehearsal.
 pub async fn claim_directories(api: &ApiClient, name: &str) -> Result<()> {
     let classes: Vec<StorageClass> = api.list_objects("/apis/storage.k8s.io/v1/storageclasses").await?;
-    let volumes: Vec<PersistentVolume> = api
-        .list_labeled("/api/v1/persistentvolumes", local_volumes::NODE_LABEL)
-        .await?;
+    let volumes: Vec<PersistentVolume> = api.list_labeled("/api/v1/persistentvolumes", VOLUME_NODE_LABEL).await?;
     let node = nodes::get(api, name).await?.unwrap_or_default();
     let mut claimed = recorded()?;
     for directory in directories(&classes, &volumes, &node) {
@@ -83,13 +80,13 @@ mod tests {
             StorageClass::from_value(json!({"provisioner": provisioner, "parameters": {"path": path}})).unwrap()
         };
         let classes = [
-            class(local_volumes::PROVISIONER, "/srv/class"),
-            class(local_volumes::PROVISIONER, "/srv/forged\n/etc"),
+            class(LOCAL_PROVISIONER, "/srv/class"),
+            class(LOCAL_PROVISIONER, "/srv/forged\n/etc"),
             class("example.com/other", "/srv/other"),
         ];
         let volumes =
             [PersistentVolume::from_value(json!({"spec": {"local": {"path": "/srv/earlier/pvc-1"}}})).unwrap()];
-        let node = json!({"metadata": {"annotations": {local_volumes::VOLUMES_DIRECTORY: "/srv/node"}}});
+        let node = json!({"metadata": {"annotations": {VOLUMES_DIRECTORY_ANNOTATION: "/srv/node"}}});
         let node = Node::from_value(node).unwrap();
         let expected = ["/srv/class", "/srv/earlier", "/srv/node"].map(PathBuf::from);
         assert_eq!(directories(&classes, &volumes, &node), expected.into());

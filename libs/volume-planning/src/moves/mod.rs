@@ -12,9 +12,10 @@ use api::core::v1::{Node, PersistentVolume, Pod};
 use api::labels::Selector;
 use api::policy::v1::PodDisruptionBudget;
 use api::{Object as _, ObjectKey};
-use local_volumes::moves::{MoveRequest, SUPPORTED};
+use keelson_api::names::{LOCAL_PROVISIONER, MOVES_VOLUMES_ANNOTATION, VOLUME_NODE_LABEL};
+use local_volumes::moves::MoveRequest;
 use local_volumes::restore::RestoreRequest;
-use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
+use local_volumes::{JsonAnnotation as _, PROVISIONED_BY};
 
 pub(crate) use placement::check_replacement;
 
@@ -72,8 +73,8 @@ pub(crate) fn node_of(volume: &PersistentVolume) -> Option<&str> {
     volume
         .annotations()
         .get(PROVISIONED_BY)
-        .filter(|by| *by == PROVISIONER)?;
-    volume.labels().get(NODE_LABEL).map(String::as_str)
+        .filter(|by| *by == LOCAL_PROVISIONER)?;
+    volume.labels().get(VOLUME_NODE_LABEL).map(String::as_str)
 }
 
 /// Whether it is a claim's volume of the built-in provisioner.
@@ -156,7 +157,7 @@ impl ClusterObjects {
         options: MoveOptions<'_>,
         arriving: &mut Vec<&'a Pod>,
     ) -> Result<Option<PlannedMove>> {
-        let source = node_of(volume).with_context(|| format!("only volumes of {PROVISIONER} can be moved"))?;
+        let source = node_of(volume).with_context(|| format!("only volumes of {LOCAL_PROVISIONER} can be moved"))?;
         if let Some(running) = self.running_move(volume.name()) {
             let target = &running.request.target;
             ensure!(
@@ -242,7 +243,7 @@ impl ClusterObjects {
             "node {name} is not ready; see `keelson why node {name}`"
         );
         ensure!(
-            node.annotations().contains_key(SUPPORTED),
+            node.annotations().contains_key(MOVES_VOLUMES_ANNOTATION),
             "the kubelet of {name} cannot move volumes; upgrade it"
         );
         Ok(node)

@@ -1,5 +1,5 @@
 use api::Object;
-use local_volumes::MOVE;
+use keelson_api::names::{LOCAL_PROVISIONER, MOVE_ANNOTATION, MOVES_VOLUMES_ANNOTATION, VOLUME_NODE_LABEL};
 use serde_json::{Value, json};
 
 use super::*;
@@ -14,8 +14,8 @@ fn volume(claim: &str) -> Value {
     json!({
         "metadata": {
             "name": format!("pvc-{claim}"),
-            "labels": {NODE_LABEL: "n1"},
-            "annotations": {PROVISIONED_BY: PROVISIONER},
+            "labels": {VOLUME_NODE_LABEL: "n1"},
+            "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER},
         },
         "spec": {
             "claimRef": {"namespace": "shop", "name": claim},
@@ -27,7 +27,7 @@ fn volume(claim: &str) -> Value {
 
 fn node(name: &str) -> Value {
     json!({
-        "metadata": {"name": name, "labels": {"host": name}, "annotations": {SUPPORTED: "true"}},
+        "metadata": {"name": name, "labels": {"host": name}, "annotations": {MOVES_VOLUMES_ANNOTATION: "true"}},
         "status": {"conditions": [{"type": "Ready", "status": "True"}], "allocatable": {"cpu": "3"}},
     })
 }
@@ -119,7 +119,7 @@ fn move_that_cannot_finish_is_refused() {
             json!({"status": {"allocatable": {"cpu": "2"}}}),
             "too little unrequested cpu",
         ),
-        ("n2", annotated(SUPPORTED, Value::Null), "upgrade it"),
+        ("n2", annotated(MOVES_VOLUMES_ANNOTATION, Value::Null), "upgrade it"),
         ("n1", json!({"status": {"conditions": []}}), "n1 is not ready"),
         ("dump", json!({"metadata": {"ownerReferences": null}}), "add --force"),
         (
@@ -148,7 +148,7 @@ fn move_that_cannot_finish_is_refused() {
         ),
         (
             "pvc-a",
-            annotated(MOVE, elsewhere.to_string().into()),
+            annotated(MOVE_ANNOTATION, elsewhere.to_string().into()),
             "being moved to n3",
         ),
     ] {

@@ -16,6 +16,7 @@ use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
 use client::{Client, TypedObject};
 use jiff::Timestamp;
+use keelson_api::names::MOVE_ANNOTATION;
 use keelson_api::set_aside_volume::SetAsideVolumeSpec;
 use keelson_api::volume_backup::StoredBackup;
 use keelson_api::volume_operation::NODE_ERROR;
@@ -201,7 +202,7 @@ impl ObservedRestore<'_> {
     fn pod_deletions(&self, volume: &PersistentVolume, pending: Option<&RestoreRequest>) -> Vec<Change> {
         let claim = (self.claim)(&self.object.spec.claim_name);
         let is_bound = claim.is_some_and(|claim| crate::persistent_volume::copy::is_bound_to(volume, &claim));
-        let is_moving = volume.annotations().contains_key(local_volumes::MOVE);
+        let is_moving = volume.annotations().contains_key(MOVE_ANNOTATION);
         let Some(node) = node_of(volume).filter(|_| is_bound && !is_moving) else {
             return Vec::new();
         };

@@ -6,10 +6,11 @@ use api::core::v1::{
 use api::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use api::meta::ObjectMeta;
 use api::{Object as _, ObjectKey};
+use keelson_api::names::{RESTORE_ORIGIN_ANNOTATION, VOLUME_NODE_LABEL};
 use keelson_api::volume_backup::StoredBackup;
+use local_volumes::JsonAnnotation as _;
 use local_volumes::moves::VolumeLocation;
-use local_volumes::restore::{ORIGIN_ANNOTATION, RestoreRequest, RestoreStatus};
-use local_volumes::{JsonAnnotation as _, NODE_LABEL};
+use local_volumes::restore::{RestoreRequest, RestoreStatus};
 use serde_json::{Value, json};
 use volume_planning::restore::quantity;
 
@@ -27,7 +28,7 @@ pub(super) fn with_request(
     let mut updated = volume.clone();
     // A request that this one replaces keeps its way back.
     if RestoreRequest::pending(volume.annotations()).is_none() {
-        remove_annotation(&mut updated, ORIGIN_ANNOTATION);
+        remove_annotation(&mut updated, RESTORE_ORIGIN_ANNOTATION);
     }
     remove_annotation(&mut updated, RestoreStatus::KEY);
     annotate(&mut updated, request);
@@ -38,12 +39,12 @@ pub(super) fn with_request(
         };
         let previous = relocate(&mut updated, node.name(), &destination);
         let origin = json!({
-            "metadata": {"labels": {NODE_LABEL: node_of(volume)}},
+            "metadata": {"labels": {VOLUME_NODE_LABEL: node_of(volume)}},
             "spec": {"local": {"path": previous.path}, "nodeAffinity": previous.node_affinity},
         });
         let annotations = updated.metadata.annotations.get_or_insert_default();
         annotations
-            .entry(ORIGIN_ANNOTATION.to_owned())
+            .entry(RESTORE_ORIGIN_ANNOTATION.to_owned())
             .or_insert(origin.to_string());
     }
     updated
@@ -62,13 +63,13 @@ pub(super) fn released(volume: &PersistentVolume, request: &RestoreRequest) -> P
 
 /// Puts the volume back where it was.
 pub(super) fn without_request(volume: &PersistentVolume) -> PersistentVolume {
-    let relocated = volume.annotations().get(ORIGIN_ANNOTATION).and_then(|origin| {
+    let relocated = volume.annotations().get(RESTORE_ORIGIN_ANNOTATION).and_then(|origin| {
         let mut object = volume.to_value();
         api::patch::merge_patch(&mut object, &origin.parse::<Value>().ok()?);
         PersistentVolume::from_value(object).ok()
     });
     let mut volume = relocated.unwrap_or_else(|| volume.clone());
-    for key in [RestoreRequest::KEY, RestoreStatus::KEY, ORIGIN_ANNOTATION] {
+    for key in [RestoreRequest::KEY, RestoreStatus::KEY, RESTORE_ORIGIN_ANNOTATION] {
         remove_annotation(&mut volume, key);
     }
     volume

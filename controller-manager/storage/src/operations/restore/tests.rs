@@ -1,5 +1,6 @@
 use api::core::v1::Pod;
-use local_volumes::restore::{ExistingData, ORIGIN_ANNOTATION};
+use keelson_api::names::{LOCAL_PROVISIONER, RESTORE_ORIGIN_ANNOTATION, VOLUME_NODE_LABEL};
+use local_volumes::restore::ExistingData;
 use serde_json::{Value, json};
 
 use super::super::testing::{TIME, annotated, merged, node, object, volume};
@@ -68,7 +69,7 @@ impl Model {
             node("old", &annotated(&json!({"restores-volumes": "true"}))),
             node("down", &json!({"status": null})),
         ];
-        let class = json!({"metadata": {"name": "standard"}, "provisioner": local_volumes::PROVISIONER});
+        let class = json!({"metadata": {"name": "standard"}, "provisioner": LOCAL_PROVISIONER});
         let classes = [StorageClass::from_value(class).unwrap()];
         let named_backup = match self.object.spec.source.volume_backup_name.as_deref() {
             Some("own") => Ok(backup()),
@@ -160,7 +161,7 @@ fn pods_are_deleted_once_and_a_repeated_manifest_changes_nothing() {
 fn restore_without_a_current_confirmation_changes_nothing() {
     let overwrite = |patch: Value| json!({"overwrite": patch});
     let named = |name: &str| json!({"source": {"volumeBackupName": name}});
-    let on_lost_node = json!({"metadata": {"labels": {local_volumes::NODE_LABEL: "down"}}});
+    let on_lost_node = json!({"metadata": {"labels": {VOLUME_NODE_LABEL: "down"}}});
     let of_other_claim = json!({"spec": {"claimRef": {"uid": "2"}}});
     for (spec, volume_patch, expected) in [
         (overwrite(Value::Null), json!({}), "already exists"),
@@ -214,7 +215,7 @@ fn lost_data_is_restored_without_the_permission_to_delete() {
 
 #[test]
 fn cancelled_restore_returns_the_volume_to_its_first_node() {
-    let on_lost_node = json!({"metadata": {"labels": {local_volumes::NODE_LABEL: "down"}}});
+    let on_lost_node = json!({"metadata": {"labels": {VOLUME_NODE_LABEL: "down"}}});
     let mut model = Model::new(
         &json!({"nodeName": "n2", "overwrite": {"notAfter": SOON}}),
         &on_lost_node,
@@ -229,7 +230,7 @@ fn cancelled_restore_returns_the_volume_to_its_first_node() {
     second.settle();
     model.volumes = second.volumes.clone();
     assert_eq!(model.settle().reason(), "Aborted");
-    assert!(second.volumes[0].annotations()[ORIGIN_ANNOTATION].contains("down"));
+    assert!(second.volumes[0].annotations()[RESTORE_ORIGIN_ANNOTATION].contains("down"));
 
     second.object.spec.cancel = true;
     assert_eq!(second.settle().reason(), "Canceled");
@@ -347,7 +348,7 @@ fn older_kubelet_replaces_data_only_with_the_permission_to_delete() {
         ("old", "keepData", "Refused"),
         ("old", "deleteData", "Downloading"),
     ] {
-        let on_node = json!({"metadata": {"labels": {local_volumes::NODE_LABEL: node}}});
+        let on_node = json!({"metadata": {"labels": {VOLUME_NODE_LABEL: node}}});
         let mut model = Model::new(&json!({"overwrite": {"notAfter": SOON, field: true}}), &on_node);
         assert_eq!(model.settle().reason(), expected, "{node} {field}");
     }

@@ -3,13 +3,14 @@
 use anyhow::{Result, ensure};
 use api::Object;
 use api::core::v1::{Node, PersistentVolume};
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_NODE_LABEL};
 use keelson_host::backups::claims::VOLUMES;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::nodes;
 use keelson_host::node::node_volumes::describe;
 use keelson_host::system::output;
 use local_volumes::legacy::MoveOrder;
-use local_volumes::{JsonAnnotation as _, NODE_LABEL, PROVISIONED_BY, PROVISIONER};
+use local_volumes::{JsonAnnotation as _, PROVISIONED_BY};
 use predicates::volume::is_accessible_from;
 use volume_planning::moves::{MoveOptions, is_movable, plan};
 
@@ -124,8 +125,8 @@ fn tied_to<'a>(name: &str, volumes: &'a [PersistentVolume], nodes: &[Node]) -> V
         let is_built_in = volume
             .annotations()
             .get(PROVISIONED_BY)
-            .is_some_and(|by| by == PROVISIONER);
-        match volume.labels().get(NODE_LABEL) {
+            .is_some_and(|by| by == LOCAL_PROVISIONER);
+        match volume.labels().get(VOLUME_NODE_LABEL) {
             // No node can write this label.
             Some(holder) if is_built_in => holder == name,
             _ => own.iter().any(fits) && !others.iter().any(fits),
@@ -183,7 +184,7 @@ mod tests {
     fn hostname_label_of_a_node_hides_no_volume() {
         let term = json!({"matchExpressions": [{"key": HOSTNAME_LABEL, "operator": "In", "values": ["two"]}]});
         let spec = json!({"claimRef": {}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
-        let built_in = |node: &str| json!({"metadata": {"labels": {NODE_LABEL: node}, "annotations": {PROVISIONED_BY: PROVISIONER}}, "spec": spec});
+        let built_in = |node: &str| json!({"metadata": {"labels": {VOLUME_NODE_LABEL: node}, "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}}, "spec": spec});
         let volumes = [built_in("two"), built_in("one"), json!({"spec": spec})].map(object);
         for hostnames in [["one", "two"], ["two", "two"], ["one", "other"]] {
             let node = |(name, hostname)| json!({"metadata": {"name": name, "labels": {HOSTNAME_LABEL: hostname}}});

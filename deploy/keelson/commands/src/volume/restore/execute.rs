@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use diagnosis::Json as _;
 use jiff::Timestamp;
+use keelson_api::names::VOLUME_CREATED_CONDITION;
 use keelson_api::volume_operation::{NODE_ERROR, Phase};
 use keelson_api::volume_restore::{RestoreStep, VolumeRestoreSpec, VolumeRestoreStatus};
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
@@ -12,7 +13,6 @@ use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::system::output;
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::RestoreStatus;
-use local_volumes::state::CREATED_CONDITION;
 use serde_json::json;
 
 use super::legacy;
@@ -192,7 +192,7 @@ pub(super) async fn cancel(api: &ApiClient, claim: &ClaimName) -> Result<()> {
     let object = claim.get(api).await?;
     // An earlier restore may have created the claim, and pods may have written to it since.
     if is_restored_volume_name(object["spec"]["volumeName"].as_str().unwrap_or_default())
-        && object.condition(CREATED_CONDITION)["status"] != "True"
+        && object.condition(VOLUME_CREATED_CONDITION)["status"] != "True"
         && let Some(volume) = volume_of(api, claim).await?
     {
         let report = volume.annotation::<BackupStatus>();

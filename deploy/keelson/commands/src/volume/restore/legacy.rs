@@ -3,12 +3,13 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use api::Object as _;
 use hyper::Method;
+use keelson_api::names::RESTORE_ORIGIN_ANNOTATION;
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
 use keelson_host::cluster::api::{ApiClient, JSON, status_code};
 use keelson_host::cluster::nodes;
 use keelson_host::system::output;
 use local_volumes::JsonAnnotation as _;
-use local_volumes::restore::{ORIGIN_ANNOTATION, RestoreRequest, RestoreStatus};
+use local_volumes::restore::{RestoreRequest, RestoreStatus};
 use serde_json::{Value, json};
 
 /// The kubelet's reports cause conflicts.
@@ -28,10 +29,10 @@ async fn remove_request(api: &ApiClient, claim: &ClaimName) -> Result<()> {
     for _ in 0..MAX_CONFLICTS {
         let volume = LocalVolume::of_claim(api, claim).await?;
         ensure!(volume.pending_restore().is_some(), "{claim} has no unfinished restore");
-        let origin = volume.object.annotations().get(ORIGIN_ANNOTATION);
+        let origin = volume.object.annotations().get(RESTORE_ORIGIN_ANNOTATION);
         let mut patch = origin.and_then(|text| text.parse::<Value>().ok()).unwrap_or_default();
         patch["metadata"]["annotations"] =
-            json!({RestoreRequest::KEY: null, RestoreStatus::KEY: null, ORIGIN_ANNOTATION: null});
+            json!({RestoreRequest::KEY: null, RestoreStatus::KEY: null, RESTORE_ORIGIN_ANNOTATION: null});
         patch["metadata"]["resourceVersion"] = volume.object.resource_version().into();
         match api.patch(&volume.path(), &patch).await {
             Err(error) if status_code(&error) == Some(409) => (),

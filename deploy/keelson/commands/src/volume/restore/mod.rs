@@ -15,13 +15,13 @@ use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
 use diagnosis::Json as _;
 use jiff::Timestamp;
+use keelson_api::names::VOLUME_CREATED_CONDITION;
 use keelson_host::backups::claims::{ClaimName, LocalVolume, VOLUMES};
 use keelson_host::backups::repositories::{Repositories, RestorePoint};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::system::{block_on, output};
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::ExistingData;
-use local_volumes::state::CREATED_CONDITION;
 use volume_backup::{RepositoryPath, Snapshot};
 use volume_planning::placement::{Placement, Preferences};
 use volume_planning::restore::{check_class, check_fits};
@@ -393,7 +393,7 @@ impl Planner<'_> {
         let has_backup = volume
             .annotation::<BackupStatus>()
             .is_some_and(|status| status.last_good.is_some());
-        Ok(has_backup || claim.condition(CREATED_CONDITION)["status"] == "True")
+        Ok(has_backup || claim.condition(VOLUME_CREATED_CONDITION)["status"] == "True")
     }
 
     fn in_place(&self, volume: &LocalVolume, point: &RestorePoint) -> Result<Restore> {

@@ -260,6 +260,7 @@ fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placem
 
 #[cfg(test)]
 mod tests {
+    use keelson_api::names::VOLUME_NODE_LABEL;
     use local_volumes::JsonAnnotation as _;
     use local_volumes::backup::BackupStatus;
     use serde_json::json;
@@ -390,7 +391,7 @@ mod tests {
                 ..ClusterObjects::default()
             });
             let mut volume = annotated_volume(has_no_data, None);
-            volume.object.metadata.labels = Some([(local_volumes::NODE_LABEL.into(), "a".into())].into());
+            volume.object.metadata.labels = Some([(VOLUME_NODE_LABEL.into(), "a".into())].into());
             let restore = Restore {
                 point: point("a", "own", 1),
                 node: node.into(),
