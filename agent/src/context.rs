@@ -63,7 +63,7 @@ impl Context {
         R: Future<Output = Result<Action, controller::Error>> + Send + 'static,
     {
         let shutdown = self.shutdown.clone();
-        daemon::critical::spawn(name, async move {
+        daemon::tasks::spawn_critical(name, async move {
             if shutdown.run_until(synced).await.is_some() {
                 controller::run(name, queue, 1, reconcile, shutdown.token()).await;
             }

@@ -28,7 +28,7 @@ pub(crate) fn rest_client() -> Result<ApiClient> {
 
 /// Keeps the certificate usable, and waits until there is one. It may have expired: clients reload it.
 pub(crate) async fn start(node: NodeDescription) -> client::Config {
-    daemon::critical::spawn("identity", maintain(node));
+    daemon::tasks::spawn_critical("identity", maintain(node));
     let path = Path::new(PKI_DIR).join(format!("{AGENT}.kubeconfig"));
     let failures = FailureLog::new(
         "load the agent's kubeconfig",

@@ -19,7 +19,7 @@ const LAST_RETRY: Duration = Duration::from_secs(30);
 
 pub(crate) fn start(context: &Context, target: &client::Config, flags: &Flags) {
     if flags.secure_port != 0 {
-        daemon::critical::spawn("pages", serve(context.clone(), target.clone(), flags.clone()));
+        daemon::tasks::spawn_critical("pages", serve(context.clone(), target.clone(), flags.clone()));
     }
 }
 

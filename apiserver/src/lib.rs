@@ -13,11 +13,12 @@ use admission::webhook::AdmissionWebhooks;
 use admission::{AdmissionChain, PluginContext as AdmissionContext};
 use anyhow::Context;
 use bootstrap::retry;
+use daemon::Shutdown;
 use daemon::config::ConfigError;
 use daemon::health::{DaemonStatus, HealthScope};
 use daemon::http::ServerLimits;
+use daemon::tasks::spawn_critical;
 use daemon::tls::{ClientAuth, ClientTls, ServerTls};
-use daemon::{Shutdown, critical};
 use egress::Egress;
 use egress::tls::{ClientIdentity, TrustRoots};
 use endpoints::aggregation::{Aggregator, peers};
@@ -246,17 +247,17 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         why = wait_for_store_failure(raft.as_deref()) => anyhow::bail!("the store has stopped: {why}"),
     }
     if let Some(raft) = raft.clone() {
-        critical::spawn("Raft probe", health::probe_raft(raft, shutdown.clone()));
+        spawn_critical("Raft probe", health::probe_raft(raft, shutdown.clone()));
     }
     if let Some(bounded) = bounded {
         bounded.enforce();
         let follow = storage_quota::monitor(bounded, &state.metrics.registry, shutdown.clone())?;
-        critical::spawn("size of the store", follow);
+        spawn_critical("size of the store", follow);
     }
     let follow = backups::export_metric(registry.clone(), &state.metrics.registry, shutdown.clone())?;
-    critical::spawn("time of the last backup", follow);
+    spawn_critical("time of the last backup", follow);
     let follow = cluster_ip_metrics::export(store.clone(), &state.metrics.registry, shutdown.clone())?;
-    critical::spawn("usage of cluster IPs", follow);
+    spawn_critical("usage of cluster IPs", follow);
     tokio::select! {
         ended = &mut serving => return ended.context("serve")?.context("serve"),
         why = wait_for_store_failure(raft.as_deref()) => anyhow::bail!("the store has stopped: {why}"),
@@ -322,56 +323,56 @@ async fn start(
     progress.finish(StartupStep::Complete);
     daemon::notify::ready(shutdown);
     tracing::info!(address = %config.advertise, "serving");
-    critical::spawn(
+    spawn_critical(
         "endpoints of the kubernetes service",
         bootstrap::run_endpoint_reconciler(registry.clone(), config.clone(), leases.clone(), shutdown.child()),
     );
-    critical::spawn(
+    spawn_critical(
         "API services",
         state
             .aggregator
             .clone()
             .run(registry.clone(), config.serving.ca.clone(), shutdown.clone()),
     );
-    critical::spawn(
+    spawn_critical(
         "Gateway API",
         gateway_api::install(registry.clone(), config.clone(), shutdown.child()),
     );
-    critical::spawn(
+    spawn_critical(
         "keelson.dev",
         own_api::keep_installed(registry.clone(), config.clone(), shutdown.child()),
     );
-    critical::spawn(
+    spawn_critical(
         "allocations",
         bootstrap::run_allocation_repair(registry.clone(), config.clone(), shutdown.child()),
     );
-    critical::spawn(
+    spawn_critical(
         "type checks of policies",
         admission::policy::type_check::run(registry.clone(), shutdown.clone()),
     );
     if !config.compaction.is_zero() {
         let compaction = housekeeping::compact(registry.store().clone(), config.compaction);
         let shutdown = shutdown.clone();
-        critical::spawn("compaction", async move {
+        spawn_critical("compaction", async move {
             shutdown.run_until(compaction).await;
         });
     }
-    critical::spawn(
+    spawn_critical(
         "counts of objects",
         housekeeping::count_objects(state.clone(), shutdown.clone()),
     );
-    critical::spawn(
+    spawn_critical(
         "metrics cleanup",
         housekeeping::forget_removed_kinds(state.clone(), shutdown.clone()),
     );
     if config.aggregation.peer_ca.is_some() {
         let refresh = peer_refresh::run(state.clone(), leases.clone(), config.advertise, shutdown.clone());
-        critical::spawn("resources of other API servers", refresh);
+        spawn_critical("resources of other API servers", refresh);
     }
     if state.flow.is_fair() {
         let flow = state.flow.clone();
         let registry = registry.clone();
-        critical::spawn(
+        spawn_critical(
             "flow schemas",
             flow_schemas::run(flow, registry, config.clone(), shutdown.clone()),
         );

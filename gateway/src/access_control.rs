@@ -432,7 +432,7 @@ impl ExternalAuth {
             request_headers.remove(name);
         }
         request_headers.extend(pass.request.clone());
-        daemon::hop_headers::strip(&mut request_headers);
+        http_client::hop_headers::strip(&mut request_headers);
         for name in [header::CONTENT_LENGTH, header::CONTENT_TYPE, header::EXPECT] {
             request_headers.remove(name);
         }

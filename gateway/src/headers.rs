@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use daemon::hop_headers;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{StatusCode, Uri};
+use http_client::hop_headers;
 use ipnet::IpNet;
 
 /// The limit for header fields in an HTTP/1 message.

@@ -260,7 +260,7 @@ impl TlsConfigCache {
 /// The system's trusted CAs.
 fn system_roots() -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(daemon::tls::system::ca_certificates().iter().cloned());
+    roots.add_parsable_certificates(http_client::system_cas::ca_certificates().iter().cloned());
     match roots.is_empty() {
         true => Err("no system CA certificates found; install the package ca-certificates".to_owned()),
         false => Ok(roots),

@@ -123,7 +123,7 @@ pub(crate) fn start(
     });
     let node = node.to_owned();
     let shutdown = shutdown.clone();
-    daemon::critical::spawn("backup catalog", async move {
+    daemon::tasks::spawn_critical("backup catalog", async move {
         shutdown.run_until(run(shared, &node, &shutdown)).await;
     });
 }

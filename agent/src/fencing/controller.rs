@@ -41,7 +41,7 @@ pub(crate) fn start(context: &Context) {
         return;
     }
     let context = context.clone();
-    daemon::critical::spawn(DEVICE_TASK, async move {
+    daemon::tasks::spawn_critical(DEVICE_TASK, async move {
         context.shutdown.run_until(run(&context)).await;
     });
 }

@@ -66,7 +66,7 @@ pub(crate) fn start(node: NodeDescription, registry: &prometheus::Registry) -> R
     };
     let wake = Arc::new(Notify::new());
     Ok(NodeLoopHandle {
-        task: daemon::critical::spawn("node", run(node_loop, wake.clone())),
+        task: daemon::tasks::spawn_critical("node", run(node_loop, wake.clone())),
         wake,
         configuration,
     })

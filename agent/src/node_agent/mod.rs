@@ -47,7 +47,7 @@ pub(crate) fn start(context: &Context, configuration: watch::Receiver<Option<Nod
     let reboot_required = reboot_required::start(context);
     let (mut configured, mut required) = (configuration.clone(), reboot_required.clone());
     let shutdown = context.shutdown.clone();
-    daemon::critical::spawn("changes of the node's state", async move {
+    daemon::tasks::spawn_critical("changes of the node's state", async move {
         loop {
             tokio::select! {
                 Ok(()) = configured.changed() => wake(),

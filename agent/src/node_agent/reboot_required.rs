@@ -21,7 +21,7 @@ const FILES: [&str; 5] = [
 pub(super) fn start(context: &Context) -> watch::Receiver<Option<bool>> {
     let (sender, receiver) = watch::channel(None);
     let shutdown = context.shutdown.clone();
-    daemon::critical::spawn("need for a reboot", async move {
+    daemon::tasks::spawn_critical("need for a reboot", async move {
         let mut seen = None;
         loop {
             let stamps = FILES.map(modified);

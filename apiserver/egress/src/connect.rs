@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use daemon::request_first::RequestFirstStream;
 use daemon::tls::ClientStream;
 use futures_util::future::BoxFuture;
 use http::Uri;
+use http_client::proxy::WebProxy;
+use http_client::request_first::RequestFirstStream;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
@@ -18,7 +19,6 @@ use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use webproxy::WebProxy;
 
 use super::ServiceReference;
 use super::resolve::{ResolveError, ServiceResolver};

@@ -36,6 +36,8 @@ use futures_util::future::BoxFuture;
 use http::uri::{Authority, Scheme, Uri};
 use http::{HeaderMap, HeaderValue, Method, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_client::proxy::WebProxy;
+pub use http_client::proxy::host_port;
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -47,8 +49,6 @@ use serde_json::Value;
 use store::Store;
 use tls::{ClientIdentity, TrustRoots};
 use types::body::{Body, full};
-use webproxy::WebProxy;
-pub use webproxy::host_port;
 
 /// Boxed, so that the HTTP client is compiled here and not in every calling crate.
 pub type ResponseFuture<'a, T> = BoxFuture<'a, Result<T, CallError>>;

@@ -52,7 +52,9 @@ pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
 pub fn config(roots: &TrustRoots, identity: Option<Arc<ClientIdentity>>) -> Result<Arc<ClientConfig>, TargetError> {
     let verifier: Arc<dyn ServerCertVerifier> = match roots {
         TrustRoots::Unchecked => AcceptAnyServerVerifier::verifier(),
-        TrustRoots::System => Arc::new(BundleVerifier::new(daemon::tls::system::ca_certificates().to_vec())?),
+        TrustRoots::System => Arc::new(BundleVerifier::new(
+            http_client::system_cas::ca_certificates().to_vec(),
+        )?),
         TrustRoots::Bundle(pem) => {
             let all: Vec<_> = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
             if all.is_empty() {

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use http_client::proxy::{host_port, request_tunnel};
 use rustls::ClientConfig;
 use tokio::net::{TcpStream, UnixStream};
-use webproxy::{host_port, request_tunnel};
 
 use super::connect::{ByteStream, CONNECT_TIMEOUT, ConnectError, handshake};
 

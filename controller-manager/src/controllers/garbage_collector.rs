@@ -160,7 +160,7 @@ pub(crate) fn start(setup: &mut ControllerSetup, workers: usize) {
             kinds,
             events,
         });
-        daemon::critical::spawn(
+        daemon::tasks::spawn_critical(
             "garbage collection for aggregated APIs",
             collector
                 .clone()

@@ -11,10 +11,10 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use daemon::request_first::RequestFirstStream;
 use foldhash::HashMap;
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
+use http_client::request_first::RequestFirstStream;
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;

@@ -3,10 +3,10 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use daemon::hop_headers;
 use http::{HeaderMap, Request, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
+use http_client::hop_headers;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 

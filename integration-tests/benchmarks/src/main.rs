@@ -77,7 +77,7 @@ fn main() -> ExitCode {
 
 fn run(arguments: &[&str]) -> Result<()> {
     // This process holds the client end of thousands of connections.
-    daemon::files::raise_limit();
+    daemon::open_files::raise_limit();
     let runtime = Runtime::new().context("cannot start the async runtime")?;
     if let [isolated::INSIDE_ARGUMENT, name] = arguments {
         let (_, _, measure) = selection::find(name)?;

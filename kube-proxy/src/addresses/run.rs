@@ -520,7 +520,7 @@ impl VipAnnouncer {
             let answering = Arc::clone(&link);
             // Its own task for the life of the process: the node must keep answering while this loop waits for the
             // API.
-            daemon::critical::spawn("addresses", async move { answering.answer().await });
+            daemon::tasks::spawn_critical("addresses", async move { answering.answer().await });
             self.link = Some(link);
         }
         Ok(())

@@ -1,8 +1,8 @@
 //! HTTP and HTTPS GET requests for probes and lifecycle hooks, following redirects.
 
 use super::handler::{Result, failed};
-use daemon::request_first::RequestFirstStream;
 use http_body_util::{BodyExt as _, Empty, Limited};
+use http_client::request_first::RequestFirstStream;
 use hyper_util::rt::TokioIo;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -214,7 +214,7 @@ struct Reflector {
 impl Reflector {
     fn start(self, shutdown: Shutdown) {
         // Vital: without it the cache would go stale but look synced.
-        daemon::critical::spawn("informer", async move {
+        daemon::tasks::spawn_critical("informer", async move {
             shutdown.run_until(self.list_and_watch()).await;
         });
     }

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use crate::config::ConfigError;
 use crate::journal::{self, JournalWriter};
 use crate::watchdog::{self, WATCHDOG};
-use crate::{Shutdown, files, notify, zpages};
+use crate::{Shutdown, notify, open_files, zpages};
 
 /// Logging options.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -141,7 +141,7 @@ where
     Fut: Future<Output = anyhow::Result<()>>,
 {
     init_log(log);
-    files::raise_limit();
+    open_files::raise_limit();
     #[cfg(target_env = "gnu")]
     crate::malloc::fix_thresholds();
     let runtime = match tokio::runtime::Builder::new_multi_thread()

@@ -1,8 +1,11 @@
-//! Common infrastructure of the Keelson daemons: flags and configuration files, logging, TLS with reloading, health and
-//! metrics endpoints, systemd notification, signals and draining.
+//! What a process needs to run as a Keelson daemon:
 //!
-//! It knows no Kubernetes objects and opens no connections to other daemons; callers pass in an
-//! [`access::AccessReviewer`] that queries the cluster.
+//! * Starting: [`cli`], [`config`], [`feature_gates`], and the files that operators write ([`text`], [`pem`]).
+//! * Running: supervised [`tasks`], [`backoff`], [`failure_log`], the [`watchdog`], [`notify`] and [`Shutdown`].
+//! * Serving: [`http`], [`tls`], [`access`], [`health`], [`metrics`] and [`zpages`].
+//!
+//! It knows no Kubernetes objects and sends no requests; callers pass in an [`access::AccessReviewer`] that queries the
+//! cluster. A change here recompiles every program, so code for only some of them belongs elsewhere.
 
 pub mod access;
 pub mod address;
@@ -11,27 +14,22 @@ mod bad_request;
 pub mod cli;
 pub mod coalesce;
 pub mod config;
-pub mod critical;
 pub mod failure_log;
 pub mod feature_gates;
 pub mod file_watch;
-pub mod files;
 pub mod health;
-pub mod hop_headers;
 pub mod http;
-pub mod http_client;
 mod journal;
 mod log_filter;
 #[cfg(target_env = "gnu")]
 pub mod malloc;
 pub mod metrics;
 pub mod notify;
+pub mod open_files;
 pub mod pem;
-pub mod request_first;
 mod shutdown;
 mod slis;
 pub mod tables;
-mod task;
 pub mod tasks;
 pub mod text;
 pub mod tls;
@@ -40,4 +38,4 @@ mod weak_list;
 pub mod zpages;
 
 pub use shutdown::Shutdown;
-pub use task::spawn;
+pub use tasks::spawn;

@@ -1,7 +1,8 @@
 //! A log target begins with the name of its crate, but released `RUST_LOG` filters name modules by their program.
 
-/// A prefix of targets in a filter, and the prefixes that those modules can have in the program's other crates.
-const PREFIXES: [(&str, &[&str]); 3] = [
+/// A prefix of targets in a filter, and the prefixes that those modules can have in other crates.
+const PREFIXES: [(&str, &[&str]); 4] = [
+    ("webproxy", &["http_client::proxy"]),
     ("kubelet::", &["kubelet_", "kubelet_base::", "kubelet_pods::"]),
     (
         "kube_controller_manager::controllers",
@@ -43,6 +44,7 @@ mod tests {
     #[test]
     fn module_is_selected_in_whichever_crate_holds_it() {
         for (module, selected, other) in [
+            ("webproxy", "http_client::proxy", "http_client::system_cas"),
             ("kubelet", "kubelet_volumes::csi", "client"),
             ("kubelet::gc", "kubelet::gc", "kubelet_pods"),
             ("kubelet::volumes::csi", "kubelet_volumes::csi", "kubelet_volumes::nfs"),

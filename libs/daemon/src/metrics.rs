@@ -165,7 +165,7 @@ impl ProcessCollector {
         if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
             self.open_fds.set(entries.count() as i64);
         }
-        if let Some(limit) = crate::files::current_limit() {
+        if let Some(limit) = crate::open_files::current_limit() {
             self.max_fds.set(i64::try_from(limit).unwrap_or(i64::MAX));
         }
     }

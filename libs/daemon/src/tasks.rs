@@ -69,6 +69,13 @@ impl Drop for TaskRegistration {
     }
 }
 
+/// `tokio::spawn` on a boxed future, so that tokio's task code is compiled once per output type instead of once per
+/// task.
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    let task: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(task);
+    tokio::spawn(task)
+}
+
 /// Spawns a task that the daemon cannot work without. If it panics, the process exits with status 1 and systemd
 /// restarts it; otherwise the daemon would look healthy while broken. If it blocks, the [`watchdog`] does the same.
 pub fn spawn_critical<T: Send + 'static>(
@@ -77,8 +84,8 @@ pub fn spawn_critical<T: Send + 'static>(
 ) -> JoinHandle<T> {
     let listed = TaskRegistration::new(name);
     let task: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(task);
-    let task = AbortOnDropHandle::new(crate::spawn(watchdog::supervise(name, task)));
-    crate::spawn(async move {
+    let task = AbortOnDropHandle::new(spawn(watchdog::supervise(name, task)));
+    spawn(async move {
         let _listed = listed;
         match task.await {
             Ok(outcome) => outcome,
@@ -103,9 +110,9 @@ pub fn spawn_restartable<F: Future<Output = ()> + Send + 'static>(
     mut make: impl FnMut() -> F + Send + 'static,
 ) -> JoinHandle<()> {
     let listed = TaskRegistration::new(name);
-    crate::spawn(async move {
+    spawn(async move {
         let mut backoff = Backoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1);
-        while let Err(error) = AbortOnDropHandle::new(crate::spawn(make())).await {
+        while let Err(error) = AbortOnDropHandle::new(spawn(make())).await {
             if !error.is_panic() {
                 return;
             }

@@ -9,7 +9,6 @@ mod client_stream;
 pub mod insecure;
 mod options;
 mod subject;
-pub mod system;
 mod x509_v1;
 
 use std::ops::Range;

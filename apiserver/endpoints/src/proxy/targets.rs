@@ -101,7 +101,7 @@ pub(crate) async fn handle(
         }
     };
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
-    if rest.is_empty() && reads && !daemon::hop_headers::wants_upgrade(request.headers()) {
+    if rest.is_empty() && reads && !http_client::hop_headers::wants_upgrade(request.headers()) {
         return Ok(with_slash(request.uri()));
     }
     let hop = ProxyTarget {

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use access::authz::node::node_of;
 use api::Error;
-use daemon::hop_headers;
 use futures_util::FutureExt;
 use http::header::CONTENT_LENGTH;
 use http_body::Body as _;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
+use http_client::hop_headers;
 use parking_lot::Mutex;
 use proto::cluster::Resource;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};

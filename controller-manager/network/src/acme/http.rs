@@ -7,12 +7,12 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use daemon::http_client::{PooledHttpClient, ResponseLimits, system_roots, tls_config_with_roots};
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Full};
+use http_client::proxy::ProxyConnector;
+use http_client::{PooledHttpClient, ResponseLimits, system_roots, tls_config_with_roots};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use jiff::{SignedDuration, Timestamp};
-use webproxy::ProxyConnector;
 
 use super::error::OrderError;
 use super::settings::{AcmeSettings, DnsProvider};

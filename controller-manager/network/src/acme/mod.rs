@@ -25,11 +25,11 @@ use client::{Client, EventRecorder, EventType, Patch};
 use controller::{Action, Error, Queue};
 use daemon::Shutdown;
 use daemon::failure_log::FailureLog;
+use http_client::proxy::ProxyConnector;
 use instant_acme::Account;
 use jiff::Timestamp;
 use serde_json::json;
 use tokio::sync::Mutex;
-use webproxy::ProxyConnector;
 
 use self::desired::{DesiredCertificate, IngressObjects};
 use self::error::OrderError;

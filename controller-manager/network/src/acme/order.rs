@@ -303,10 +303,10 @@ mod tests {
 
     use base64::Engine as _;
     use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+    use http_client::proxy::ProxyConnector;
     use instant_acme::{BodyWrapper, BytesResponse, HttpClient};
     use jiff::SignedDuration;
     use serde_json::{Value, json};
-    use webproxy::ProxyConnector;
 
     use super::super::plan::RenewalWindow;
     use super::*;

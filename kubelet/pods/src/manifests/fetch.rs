@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use daemon::http_client::{self, PooledHttpClient, ResponseLimits};
 use http::{HeaderMap, HeaderValue, Request, Uri, header};
+use http_client::{PooledHttpClient, ResponseLimits};
 use std::time::Duration;
 
 /// The same as Go's client.

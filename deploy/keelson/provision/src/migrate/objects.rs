@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use daemon::http_client::ResponseLimits;
 use diagnosis::Json;
+use http_client::ResponseLimits;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
 use migration_protocol::{ApiResource, Collection};
 use serde::Deserialize;

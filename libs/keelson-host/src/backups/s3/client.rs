@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use daemon::http_client::{PooledHttpClient, ResponseLimits, system_roots, tls_config_with_roots, tls_error};
 use http_body_util::Full;
+use http_client::proxy::{ProxyConnector, WebProxy};
+use http_client::{PooledHttpClient, ResponseLimits, system_roots, tls_config_with_roots, tls_error};
 use hyper::{Request, Response};
 use md5::{Digest, Md5};
 use roxmltree::{Document, Node};
@@ -17,7 +18,6 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use rusty_s3::{Bucket, Credentials, S3Action};
-use webproxy::{ProxyConnector, WebProxy};
 
 use crate::backups::{SERVICE, maintenance, runs_in};
 use crate::config::backup::S3Settings;

@@ -4,7 +4,7 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::host_port;
+use super::host_port;
 
 /// Maximum size of the proxy's response, in bytes.
 const MAX_RESPONSE_HEAD: usize = 8 << 10;

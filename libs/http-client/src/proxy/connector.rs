@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tower::{BoxError, Service, ServiceExt as _};
 
-use crate::{WebProxy, bare, host_port};
+use super::{WebProxy, bare, host_port};
 
 /// Opens TCP connections, so it goes below a TLS connector. The default uses no proxy.
 #[derive(Clone, Debug, Default)]

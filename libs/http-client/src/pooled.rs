@@ -13,9 +13,9 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
-use webproxy::ProxyConnector;
 
-use crate::tls::system;
+use crate::proxy::ProxyConnector;
+use crate::system_cas;
 
 /// How long an idle connection is kept.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -106,7 +106,7 @@ pub fn tls_config_with_roots(authorities: RootCertStore) -> Result<ClientConfig>
 /// The system's trusted CAs.
 pub fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(system::ca_certificates().iter().cloned());
+    roots.add_parsable_certificates(system_cas::ca_certificates().iter().cloned());
     roots
 }
 

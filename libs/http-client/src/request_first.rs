@@ -96,7 +96,7 @@ mod tests {
         let (client, mut server) = duplex(1024);
         server.write_all(b"HTTP/1.0 204 No Content\r\n\r\n").await.unwrap();
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(wrap(client))).await?;
-        crate::spawn(connection);
+        tokio::spawn(connection);
         let response = sender.send_request(http::Request::new(String::new())).await?;
         Ok(response.status().as_u16())
     }
