@@ -155,7 +155,7 @@ FULL: dict[str, Part] = {
         files=(f"{TESTS}/differential/*.rs", f"{TESTS}/differential/controllers", f"{TESTS}/differential/node"),
         covers=(
             *("controller-manager", "kube-proxy", "kubelet", "scheduler"),
-            *("libs/controller", "libs/predicates", "libs/streaming"),
+            *("libs/controller", "libs/placement-rules", "libs/streaming"),
         ),
     ),
     # `make test` replays what this part compares with the real programs. KEELSON_REGENERATE=1 rewrites the recordings.
@@ -181,7 +181,7 @@ FULL: dict[str, Part] = {
         files=(*CRATE_TESTS, "apiserver/raft/tests", f"{TESTS}/controllers", f"{TESTS}/simulation"),
         covers=(
             *("apiserver", "controller-manager", "gateway", "kubelet", "scheduler"),
-            *("libs/growth", "libs/nginx"),
+            *("libs/growth", "libs/ingress-nginx"),
         ),
     ),
     "gateway": Part(
@@ -190,7 +190,7 @@ FULL: dict[str, Part] = {
         new_seed=True,
         env={"KEELSON_CASES": "2000"},
         files=("gateway/tests/applications", "gateway/tests/routing"),
-        covers=("gateway", "libs/nginx"),
+        covers=("gateway", "libs/ingress-nginx"),
     ),
     "chaos": Part(
         CHAOS,

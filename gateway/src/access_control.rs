@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
+use ingress_nginx::annotations::{ExternalAuthSettings, RateLimitSettings};
+use ingress_nginx::variables::{Template, Variable};
 use ipnet::IpNet;
-use nginx::annotations::{ExternalAuthSettings, RateLimitSettings};
-use nginx::variables::{Template, Variable};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
@@ -399,7 +399,7 @@ impl ExternalAuth {
                 let addresses = blocking::lookup_host(namespace, name, *port).await;
                 // Connect to the very address that was checked, so that DNS rebinding cannot bypass the check.
                 let mut addresses = addresses.map_err(|_| auth_unavailable())?;
-                let address = addresses.find(|address| nginx::destination::is_allowed(address.ip()));
+                let address = addresses.find(|address| ingress_nginx::destination::is_allowed(address.ip()));
                 let why = "auth-url resolves to a loopback, link-local or metadata address; name a Service instead";
                 let address = address.ok_or_else(|| AccessDenial::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
                 *found.lock() = Some((address, Instant::now()));
@@ -545,11 +545,11 @@ mod tests {
 
     #[test]
     fn client_over_its_rate_limit_is_rejected() {
-        let limits = nginx::annotations::RateLimitSettings {
+        let limits = ingress_nginx::annotations::RateLimitSettings {
             per_second: Some(2),
             burst: 2,
             at_once: Some(3),
-            ..nginx::annotations::RateLimitSettings::default()
+            ..ingress_nginx::annotations::RateLimitSettings::default()
         };
         let rates = Arc::new(ClientRateLimiter::new(&limits));
         let (one, other) = ("192.0.2.1".parse().unwrap(), "192.0.2.2".parse().unwrap());

@@ -7,10 +7,10 @@ use std::time::Duration;
 use api::ObjectKey;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Response, StatusCode, Uri};
+use ingress_nginx::annotations::AffinityCookie;
+use ingress_nginx::settings::ControllerSettings;
+use ingress_nginx::variables::Template;
 use ipnet::IpNet;
-use nginx::annotations::AffinityCookie;
-use nginx::settings::ControllerSettings;
-use nginx::variables::Template;
 use regex::{Captures, Regex};
 
 use crate::access_control::AccessControl;
@@ -266,7 +266,7 @@ impl PathRewrite {
 
     /// Whether the result is a URL to redirect to. Only the template decides, never a capture.
     pub(crate) fn is_url(&self) -> bool {
-        matches!(self, Self::Filled(new) if nginx::annotations::is_url(new))
+        matches!(self, Self::Filled(new) if ingress_nginx::annotations::is_url(new))
     }
 
     /// The new path with the request's query. As in nginx, it follows the template's own, and a final `?` drops it.
@@ -532,7 +532,7 @@ mod tests {
             ("/app(/|$)(.*)", "/$2", "/%61pp/a%2Fb%3F%20", "/a%2Fb%3F%20"),
         ] {
             let paths = PathMatcher::Regex(
-                nginx::pattern::Pattern::new(&crate::patterns::Anchoring::PathPrefix.apply(rule))
+                ingress_nginx::pattern::Pattern::new(&crate::patterns::Anchoring::PathPrefix.apply(rule))
                     .unwrap()
                     .into(),
             );

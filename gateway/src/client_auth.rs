@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 
 use base64::Engine as _;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use nginx::annotations::{ClientCertificateSettings, ClientVerification};
-use nginx::pattern::Pattern;
+use ingress_nginx::annotations::{ClientCertificateSettings, ClientVerification};
+use ingress_nginx::pattern::Pattern;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;

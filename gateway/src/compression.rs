@@ -10,7 +10,7 @@ use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt as _;
-use nginx::settings::GzipSettings;
+use ingress_nginx::settings::GzipSettings;
 
 use crate::proxy::ProxyResponse;
 

@@ -91,7 +91,7 @@ impl ServiceEndpoints {
             };
             found.extend(slice.endpoints.iter().flatten().filter_map(|endpoint| {
                 let ip = endpoint.addresses.first()?.parse::<IpAddr>().ok()?;
-                if ip.is_ipv6() && !nginx::destination::is_allowed(ip) {
+                if ip.is_ipv6() && !ingress_nginx::destination::is_allowed(ip) {
                     return None;
                 }
                 let conditions = endpoint.conditions.as_ref();

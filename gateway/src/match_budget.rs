@@ -6,7 +6,7 @@
 use std::cell::{Cell, OnceCell};
 use std::time::Duration;
 
-use nginx::pattern::Pattern;
+use ingress_nginx::pattern::Pattern;
 
 const MAX_CPU_TIME: Duration = Duration::from_millis(50);
 /// Usual requests stay below this, and need no system call.

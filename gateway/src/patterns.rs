@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use nginx::pattern::{self, Pattern};
+use ingress_nginx::pattern::{self, Pattern};
 use parking_lot::Mutex;
 use tenant_isolation::Budget;
 

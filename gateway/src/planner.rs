@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use api::networking::v1::Ingress;
 use api::{Object as _, ObjectKey};
-use nginx::settings::{self, ControllerSettings};
-use nginx::support::AnnotationSupport;
+use ingress_nginx::settings::{self, ControllerSettings};
+use ingress_nginx::support::AnnotationSupport;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 
@@ -223,7 +223,7 @@ impl Planner {
                 if takes_any_type && find(&secret).is_none() {
                     error += &format!(
                         "; for another type, grant access with {}",
-                        nginx::secret_grant_commands(&secret.namespace, &secret.name)
+                        ingress_nginx::secret_grant_commands(&secret.namespace, &secret.name)
                     );
                 }
                 problems.record(&ingress.key(), "NoCertificate", &format!("{name}: {error}"));

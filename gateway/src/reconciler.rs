@@ -13,7 +13,7 @@ use arc_swap::ArcSwap;
 use client::{EventRecorder, EventType};
 use daemon::Shutdown;
 use daemon::health::PlanLog;
-use nginx::settings;
+use ingress_nginx::settings;
 
 use futures_util::FutureExt as _;
 use tokio::sync::watch;

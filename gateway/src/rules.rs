@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hostnames::RoutableHost;
 use http::{HeaderMap, HeaderName, Method};
-use nginx::pattern::Pattern;
+use ingress_nginx::pattern::Pattern;
 
 use crate::actions::RouteAction;
 use crate::blocked_routes::BlockedRoute;

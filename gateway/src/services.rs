@@ -180,7 +180,7 @@ impl BackendHandle {
                 let mut found = ServiceEndpoints::default();
                 found
                     .all
-                    .extend(addresses.filter(|address| nginx::destination::is_allowed(address.ip())));
+                    .extend(addresses.filter(|address| ingress_nginx::destination::is_allowed(address.ip())));
                 found.all.sort_unstable();
                 self.pool.retain_endpoints(|endpoint| found.all.contains(endpoint));
                 self.endpoints.store(Arc::new(found));

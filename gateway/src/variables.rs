@@ -1,6 +1,6 @@
 //! The values of nginx variables for a request. No I/O.
 
-use nginx::variables::{Template, Variable};
+use ingress_nginx::variables::{Template, Variable};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::actions::{RequestOrigin, RouteAction};

@@ -6,8 +6,8 @@ use api::Object;
 use api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use client::Cache;
 use jiff::Timestamp;
-use predicates::claim::is_reserved_for;
-use predicates::device::{allocated, allocation};
+use placement_rules::claim::is_reserved_for;
+use placement_rules::device::{allocated, allocation};
 use tokio::time::Instant;
 
 use crate::devices::revision;

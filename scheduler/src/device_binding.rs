@@ -10,7 +10,7 @@ use api::resource::v1::{AllocationResult, ResourceClaim, ResourceClaimConsumerRe
 use api::{Object, ObjectKey};
 use client::{Client, DeleteParams, Patch};
 use jiff::Timestamp;
-use predicates::claim::{FINALIZER, is_reserved_for};
+use placement_rules::claim::{FINALIZER, is_reserved_for};
 use serde_json::{Value, json};
 
 use crate::bind::is_indeterminate;

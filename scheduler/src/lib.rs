@@ -42,7 +42,7 @@ mod volume_binding;
 mod volumes;
 mod write_queue;
 
-pub use predicates::resources;
+pub use placement_rules::resources;
 
 use std::net::TcpListener;
 

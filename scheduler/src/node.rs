@@ -99,7 +99,7 @@ impl NodeInfo {
     }
 
     /// The node as selectors see it.
-    pub(crate) fn site(&self) -> predicates::node::NodeLabelsRef<'_> {
+    pub(crate) fn site(&self) -> placement_rules::node::NodeLabelsRef<'_> {
         (&*self.node).into()
     }
 

@@ -10,9 +10,9 @@ use api::k8s_openapi::NamespaceResourceScope;
 use api::meta::ObjectMeta;
 use api::schema::Message;
 use api::{Metadata, Object, ObjectKey, Resource, codec};
-use predicates::claim::{self, PodClaimRef};
-pub use predicates::ports::HostPort;
-use predicates::requests::{self, ContainerRequests, ResizeStatus};
+use placement_rules::claim::{self, PodClaimRef};
+pub use placement_rules::ports::HostPort;
+use placement_rules::requests::{self, ContainerRequests, ResizeStatus};
 
 use crate::affinity::PodAffinity;
 use crate::counts::{controller_hash, label_hash};
@@ -126,7 +126,7 @@ impl PodInfo {
             requests,
             scored_milli_cpu: scored.milli_cpu,
             scored_memory: scored.memory,
-            ports: predicates::ports::of_pod(spec).collect(),
+            ports: placement_rules::ports::of_pod(spec).collect(),
             claims: claims_of(pod, spec).collect(),
             affinity: affinity.map(Arc::new),
             refusal: refusal.map(Box::from),
@@ -344,7 +344,7 @@ impl PendingPodInfo {
             gates: gates.map(|gate| gate.name.clone()).chain(awaited).collect(),
             devices: claim::resolved(pod).map(|(_, claim)| claim).collect(),
             extended: extended_requests(spec),
-            features: predicates::declared_features::required_to_run(spec),
+            features: placement_rules::declared_features::required_to_run(spec),
             status: SchedulingStatus {
                 condition: conditions.find(|condition| condition.type_ == "PodScheduled").cloned(),
                 nominated: status

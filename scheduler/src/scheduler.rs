@@ -14,7 +14,7 @@ use api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSli
 use api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use api::{Object, ObjectKey};
 use client::Event;
-use predicates::declared_features;
+use placement_rules::declared_features;
 use tokio::time::Instant;
 
 use crate::cluster::ClusterCache;

@@ -12,8 +12,8 @@ use api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use api::{Object, ObjectKey};
 use client::Event;
 use keelson_api::names::LOCAL_PROVISIONER;
-use predicates::node::NodeLabelsRef;
-use predicates::volume::{capacity_bytes, class_of_claim, find_best_match, is_accessible_from, requested_bytes};
+use placement_rules::node::NodeLabelsRef;
+use placement_rules::volume::{capacity_bytes, class_of_claim, find_best_match, is_accessible_from, requested_bytes};
 
 use crate::pod::PodInfo;
 
@@ -349,7 +349,7 @@ impl VolumeCache {
         let promised = promised.map(|(volume, _)| volume.as_str());
         let is_candidate = |volume: &&Arc<PersistentVolume>| match promised {
             Some(promised) => volume.name() == promised,
-            None => predicates::volume::class_of_volume(volume) == class.name(),
+            None => placement_rules::volume::class_of_volume(volume) == class.name(),
         };
         let node = claim
             .annotations()

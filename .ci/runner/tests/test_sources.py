@@ -114,7 +114,7 @@ class AffectedTest(unittest.TestCase):
             ("integration-tests/ecosystem/scenarios/flux.py", ""),
             ("docs/index.md", "systemd"),
             ("deploy/README.md", "systemd"),
-            ("libs/nginx/src/lib.rs", "gateway stress"),
+            ("libs/ingress-nginx/src/lib.rs", "gateway stress"),
             ("scheduler/src/lib.rs", "differential seeds-growth seeds-simulation stress"),
             ("integration-tests/tests/differential/api/requests.txt", "recordings seeds-api"),
             ("integration-tests/upstream/celcalls/main.go", "recordings"),

@@ -147,7 +147,8 @@ fn is_leftover(pod: &Pod, taint_value: &str) -> bool {
     };
     let mut tolerations = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
     // The function that taint eviction uses. With any other, a pod could stay and be waited for.
-    let stays = !pod.is_deleting() && tolerations.any(|toleration| predicates::node::tolerates(toleration, &taint));
+    let stays =
+        !pod.is_deleting() && tolerations.any(|toleration| placement_rules::node::tolerates(toleration, &taint));
     let has_ended = matches!(phase(pod), Some("Succeeded" | "Failed"));
     let is_static = pod.annotations().contains_key(MIRROR_ANNOTATION);
     !(has_ended || is_static || stays)

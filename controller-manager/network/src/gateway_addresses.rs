@@ -354,7 +354,7 @@ impl GatewayState {
     /// The Service for Ingresses, TCP services and UDP services, if there are any.
     fn for_ingresses(&self, caches: &Caches) -> Option<DesiredGatewayService> {
         let mut ports = BTreeSet::from(INGRESS_PORTS);
-        for (name, is_udp) in nginx::streams::CONFIG_MAPS {
+        for (name, is_udp) in ingress_nginx::streams::CONFIG_MAPS {
             let cache = if is_udp {
                 &caches.udp_services
             } else {
@@ -362,7 +362,7 @@ impl GatewayState {
             };
             let map = cache.get(&ObjectKey::new(INGRESS_SERVICE.0, name));
             for (key, value) in map.iter().flat_map(|map| map.data.iter().flatten()) {
-                ports.extend(nginx::streams::parse(key, value, is_udp).map(|entry| (entry.port, is_udp)));
+                ports.extend(ingress_nginx::streams::parse(key, value, is_udp).map(|entry| (entry.port, is_udp)));
             }
         }
         let classes = self.routing.ingress_classes.list();

@@ -247,7 +247,7 @@ informers! {
     resource_quotas: ResourceQuota = |shared: SharedInformer<ResourceQuota>, _: &Client| shared.by_namespace();
     resource_claims: ResourceClaim = |shared: SharedInformer<ResourceClaim>, _: &Client| {
         shared.by_owner().index(POOL_INDEX, |claim| {
-            let devices = predicates::device::allocated(claim).iter();
+            let devices = placement_rules::device::allocated(claim).iter();
             devices.map(|device| pool_name(&device.driver, &device.pool)).collect()
         })
     };

@@ -10,7 +10,7 @@ use api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference, ResourceC
 use api::{Object, ObjectKey, Resource};
 use client::{Cache, Client, DeleteParams, EventRecorder, EventType, Patch};
 use controller::{Action, Error, Expectations};
-use predicates::claim::{self, FINALIZER, PodClaimRef};
+use placement_rules::claim::{self, FINALIZER, PodClaimRef};
 use serde_json::json;
 
 use kube_controller_manager_shared::cached_pod::CachedPod;

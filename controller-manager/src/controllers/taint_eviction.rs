@@ -10,7 +10,7 @@ use client::{Cache, Client, DeleteParams, Event, EventRecorder, EventType};
 use controller::{Action, Error};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use predicates::node::tolerates;
+use placement_rules::node::tolerates;
 
 use super::fast_failover::LOST;
 use super::fast_failover::tolerations::{self, PodTemplates};

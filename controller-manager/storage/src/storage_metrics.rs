@@ -9,7 +9,7 @@ use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use api::storage::v1::StorageClass;
 use keelson_api::names::{LOCAL_PROVISIONER, NFS_PROVISIONER};
 use parking_lot::Mutex;
-use predicates::volume::{class_of_claim, class_of_volume};
+use placement_rules::volume::{class_of_claim, class_of_volume};
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{IntCounterVec, IntGaugeVec, Opts, Registry};

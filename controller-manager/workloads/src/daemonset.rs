@@ -19,7 +19,7 @@ use client::{Cache, Client, Event, EventRecorder, EventType};
 use controller::{Action, Error};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use predicates::node::{selects, tolerates};
+use placement_rules::node::{selects, tolerates};
 
 use super::daemonset_backoff::FailedPodBackoff;
 use crate::history::{self, REVISION_HASH};

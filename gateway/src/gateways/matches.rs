@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::HeaderName;
-use nginx::pattern::Pattern;
+use ingress_nginx::pattern::Pattern;
 use tenant_isolation::Budget;
 
 use super::objects::{GrpcMatch, HttpMatch, NamedMatch};

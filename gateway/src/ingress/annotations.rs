@@ -6,13 +6,13 @@ use std::sync::Arc;
 use api::ObjectKey;
 use api::core::v1::{ConfigMap, Secret, Service};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
-use nginx::annotations::{
+use ingress_nginx::annotations::{
     BasicAuthSettings, CanarySettings, ClientCertificateSettings, ExternalAuthSettings, NginxAnnotations,
     NginxBackendProtocol,
 };
-use nginx::pattern::Pattern;
-use nginx::settings::ControllerSettings;
-use nginx::variables::Template;
+use ingress_nginx::pattern::Pattern;
+use ingress_nginx::settings::ControllerSettings;
+use ingress_nginx::variables::Template;
 use parking_lot::Mutex;
 use tenant_isolation::{Budget, Rejection};
 
@@ -139,7 +139,7 @@ pub(crate) fn cookie_value(headers: &HeaderMap, name: &str) -> Option<String> {
 }
 
 fn unreadable_secret(annotation: &str, key: &ObjectKey) -> String {
-    let commands = nginx::secret_grant_commands(&key.namespace, &key.name);
+    let commands = ingress_nginx::secret_grant_commands(&key.namespace, &key.name);
     format!(
         "{annotation}: the gateways cannot read the Secret {key}, so the Ingress returns 503; if it exists, grant access with {commands}"
     )

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::ObjectKey;
 use api::core::v1::ServiceSpec;
-use nginx::annotations::NginxBackendProtocol::{self, Grpc, Grpcs, Https};
+use ingress_nginx::annotations::NginxBackendProtocol::{self, Grpc, Grpcs, Https};
 
 use super::annotations::IngressBuildContext;
 use crate::services::{BackendHandle, BackendTarget, BackendTlsConfig, PortSelector, ServicePortRef};

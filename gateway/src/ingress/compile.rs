@@ -7,8 +7,8 @@ use std::sync::Arc;
 use api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressRule};
 use api::{Object as _, ObjectKey};
 use hostnames::{HostOwners, RoutableHost};
-use nginx::annotations::NginxAnnotations;
-use nginx::pattern::Pattern;
+use ingress_nginx::annotations::NginxAnnotations;
+use ingress_nginx::pattern::Pattern;
 use tenant_isolation::{Budget, Rejection, contain_panic};
 
 use super::annotations::{self, IngressBuildContext};
@@ -379,7 +379,7 @@ fn base_cost(ingress: &Ingress, annotations: &NginxAnnotations) -> usize {
     let own = ingress
         .annotations()
         .iter()
-        .filter(|(key, _)| key.starts_with(nginx::PREFIX));
+        .filter(|(key, _)| key.starts_with(ingress_nginx::PREFIX));
     let of_annotations: usize = own
         .map(|(_, value)| 4 * value.len() + value.split(',').count() * costs::ENTRY / 2)
         .sum();

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use hostnames::{RoutableHost, wildcard};
 use http::StatusCode;
-use nginx::annotations::CanarySettings;
-use nginx::pattern::Pattern;
+use ingress_nginx::annotations::CanarySettings;
+use ingress_nginx::pattern::Pattern;
 use tenant_isolation::{Budget, Rejection};
 
 use super::ClientAuthOutcome;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use api::networking::v1::Ingress;
 use api::{Object as _, ObjectKey};
 use hostnames::{HostOwners, wildcard};
-use nginx::settings::ControllerSettings;
+use ingress_nginx::settings::ControllerSettings;
 
 use crate::client_auth::ClientAuth;
 use crate::match_budget::MatchBudget;
@@ -350,7 +350,8 @@ mod tests {
         let spec = |path| json!({"rules": [rule("h.test", &[("Prefix", path, "web")])]});
         let mut faulty = Arc::unwrap_or_clone(ingress("a", spec("/admin")));
         let undecodable = mark_undecodable(faulty.clone()).unwrap();
-        faulty.metadata.annotations = Some([(format!("{}custom-headers", nginx::PREFIX), "any".to_owned())].into());
+        faulty.metadata.annotations =
+            Some([(format!("{}custom-headers", ingress_nginx::PREFIX), "any".to_owned())].into());
         for faulty in [faulty, undecodable] {
             let (table, problems) = table(vec![Arc::new(faulty), ingress("b", spec("/"))]);
             assert_eq!(problems[0].reason, "InternalError");
@@ -372,7 +373,12 @@ mod tests {
         let with = |name: &str, annotations: Value, spec: Value| {
             let mut object = Arc::unwrap_or_clone(ingress(name, spec));
             let all = annotations.as_object().unwrap().iter();
-            let all = all.map(|(name, value)| (format!("{}{name}", nginx::PREFIX), value.as_str().unwrap().to_owned()));
+            let all = all.map(|(name, value)| {
+                (
+                    format!("{}{name}", ingress_nginx::PREFIX),
+                    value.as_str().unwrap().to_owned(),
+                )
+            });
             object.metadata.annotations = Some(all.collect());
             Arc::new(object)
         };

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::ObjectKey;
-use nginx::streams::StreamPort;
-use nginx::streams::{self, StreamService};
+use ingress_nginx::streams::StreamPort;
+use ingress_nginx::streams::{self, StreamService};
 
 use super::{INGRESS_SERVICE, IngressProblem};
 use crate::actions::{RouteFilters, RouteOwner, WeightedBackend};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::{HeaderMap, StatusCode};
-use nginx::annotations::AffinityCookie;
+use ingress_nginx::annotations::AffinityCookie;
 
 use super::responses::ProxyError;
 use crate::actions::{RouteAction, RouteFilters, pick_backend};

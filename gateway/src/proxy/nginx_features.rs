@@ -7,9 +7,9 @@ use daemon::failure_log::FailureLog;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
-use nginx::annotations::AffinityCookie;
-use nginx::settings::GzipSettings;
-use nginx::variables::{Template, Variable};
+use ingress_nginx::annotations::AffinityCookie;
+use ingress_nginx::settings::GzipSettings;
+use ingress_nginx::variables::{Template, Variable};
 
 use super::forward::prepare_for_client;
 use super::request::PreparedRequest;

@@ -21,7 +21,7 @@ metadata: {{namespace: {namespace}, name: {name}, annotations: {{{}}}}}
 spec: {{rules: [{{host: '{host}', http: {{paths: [{{path: '{path}', pathType: ImplementationSpecific, backend: {{service: {{name: {name}, port: {{number: 80}}}}}}}}]}}}}]}}
 ---
 ",
-        annotations.replace('~', nginx::PREFIX)
+        annotations.replace('~', ingress_nginx::PREFIX)
     )
 }
 

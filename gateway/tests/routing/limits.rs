@@ -15,7 +15,7 @@ fn numbered_ingress(name: &str, paths: usize, suffix: &str, annotation: (&str, &
     let path = |number| json!({"path": format!("/{number}{suffix}"), "pathType": "Prefix", "backend": backend});
     json!({
         "kind": "Ingress",
-        "metadata": {"name": name, "annotations": {format!("{}{}", nginx::PREFIX, annotation.0): annotation.1}},
+        "metadata": {"name": name, "annotations": {format!("{}{}", ingress_nginx::PREFIX, annotation.0): annotation.1}},
         "spec": {"rules": [{"host": format!("{name}.test"), "http": {"paths": Vec::from_iter((0..paths).map(path))}}]},
     })
 }

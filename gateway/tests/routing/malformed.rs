@@ -38,7 +38,7 @@ fn no_annotation_value_opens_an_ingress_or_disturbs_another_tenant() {
         "neighbor.test",
     ];
     // An `auth-url` would be looked up in DNS.
-    let names = nginx::support::ANNOTATIONS
+    let names = ingress_nginx::support::ANNOTATIONS
         .iter()
         .map(|(name, _)| *name)
         .filter(|name| !["auth-url", "denylist-source-range"].contains(name));

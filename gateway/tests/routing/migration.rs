@@ -193,7 +193,7 @@ fn client_certificate_is_checked_for_each_request() {
         ingress("web", "closed.test/app", "~auth-tls-secret: gone"),
         format!(
             "kind: Ingress\nmetadata: {{name: bare, annotations: {{{}auth-tls-secret: ca}}}}\nspec: {{rules: [{{host: bare.test}}]}}\n---\n",
-            nginx::PREFIX
+            ingress_nginx::PREFIX
         ),
         "kind: Ingress\nmetadata: {name: rest}\nspec: {defaultBackend: {service: {name: web, port: {number: 80}}}}\n---\n".to_owned(),
     ];

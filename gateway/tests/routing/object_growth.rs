@@ -27,7 +27,7 @@ fn gateway_api(kind: &str, spec: Value) -> Value {
 }
 
 fn annotation(name: &str) -> String {
-    format!("{}{name}", nginx::PREFIX)
+    format!("{}{name}", ingress_nginx::PREFIX)
 }
 
 fn path(text: &str) -> Value {
@@ -170,7 +170,7 @@ fn ingress_annotations() {
 #[test]
 fn every_nginx_annotation() {
     let mut growth = Growth::new(ingress_with_features());
-    for (name, _) in nginx::support::ANNOTATIONS {
+    for (name, _) in ingress_nginx::support::ANNOTATIONS {
         growth = growth.annotation(&annotation(name), |n| {
             join(n, ",", |i| format!("10.0.{}.{}", i >> 8, i & 255))
         });

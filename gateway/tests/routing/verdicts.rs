@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use nginx::check::{self, Verdict};
-use nginx::settings::ControllerSettings;
-use nginx::support::{ANNOTATIONS, AnnotationSupport};
+use ingress_nginx::check::{self, Verdict};
+use ingress_nginx::settings::ControllerSettings;
+use ingress_nginx::support::{ANNOTATIONS, AnnotationSupport};
 
 use crate::access::ingress;
 use crate::backend::cluster;
@@ -148,7 +148,7 @@ fn converted_routes_are_never_more_open_than_their_ingresses() {
         ingress("old", "a.test/old", "~permanent-redirect: 'https://b.test/new'"),
         ingress("secure", "a.test/secure", "~force-ssl-redirect: 'true'"),
     ];
-    let mut converted = nginx::convert::to_gateway_api(
+    let mut converted = ingress_nginx::convert::to_gateway_api(
         &ingresses.map(|one| parse(&one)),
         &ControllerSettings::default(),
         "front",

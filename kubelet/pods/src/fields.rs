@@ -313,7 +313,7 @@ fn implemented_fields_are_named_in_the_code_that_runs_pods() {
         "../src",
         "../base/src",
         "../volumes/src",
-        "../../libs/predicates/src",
+        "../../libs/placement-rules/src",
     ] {
         collect_words(Path::new(directory), &mut words);
     }

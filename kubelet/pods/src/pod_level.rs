@@ -4,7 +4,7 @@ use api::core::v1::{Container, Pod, ResourceRequirements};
 use api::quantity::Quantity;
 use api::requests::aggregate;
 use kubelet_base::runtime::resources::{ResourceList, all_containers, milli, units};
-use predicates::requests::containers_in_start_order;
+use placement_rules::requests::containers_in_start_order;
 
 type ListOf = fn(&ResourceRequirements) -> Option<&ResourceList>;
 

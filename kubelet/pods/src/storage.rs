@@ -12,7 +12,7 @@ use kubelet_base::dir_usage;
 use kubelet_base::priority::is_critical;
 use kubelet_base::runtime::resources::units;
 use kubelet_base::runtime::sandbox::pod_log_directory;
-use predicates::requests::containers_in_start_order;
+use placement_rules::requests::containers_in_start_order;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -22,7 +22,7 @@ use kubelet_base::runtime::relist::Relister;
 use kubelet_base::threshold::PressureCondition;
 use kubelet_pods::node_address;
 use kubelet_volumes::{copy, creation, provisioned};
-use predicates::declared_features;
+use placement_rules::declared_features;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -64,7 +64,7 @@ impl ProvisionedVolume {
         (is_ours && is_named && path.is_absolute()).then(|| Self {
             path,
             is_device: spec.volume_mode.as_deref() == Some("Block"),
-            size: u64::try_from(predicates::volume::capacity_bytes(volume)).unwrap_or(0),
+            size: u64::try_from(placement_rules::volume::capacity_bytes(volume)).unwrap_or(0),
         })
     }
 

@@ -231,7 +231,7 @@ impl NodeVolumes {
         let node = self.cluster.node();
         if let Some(volume) = volume
             .as_ref()
-            .filter(|volume| !predicates::volume::is_accessible_from(volume, (&*node).into()))
+            .filter(|volume| !placement_rules::volume::is_accessible_from(volume, (&*node).into()))
         {
             return Err(VolumeError::Elsewhere(volume.metadata.name.clone().unwrap_or_default()));
         }
@@ -261,7 +261,7 @@ impl NodeVolumes {
             let mounted = self.mount_nfs_volume(pod, &claim, &volume, &export, target).await;
             return mounted.map(permanent);
         }
-        if volume.spec.as_ref().is_some_and(predicates::attachment::is_san) {
+        if volume.spec.as_ref().is_some_and(placement_rules::attachment::is_san) {
             return self.set_up_san(pod, &volume, read_only).await.map(permanent);
         }
         let path = self.set_up_node_local(pod, &claim, &volume, read_only).await?;

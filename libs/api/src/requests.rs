@@ -1,5 +1,5 @@
 //! Aggregates the requests of a pod's containers, generic over the representation. Quotas use it with JSON,
-//! `predicates::requests` with typed objects.
+//! `placement_rules::requests` with typed objects.
 
 /// Resource amounts that combine element-wise.
 pub trait SummableAmounts: Default {

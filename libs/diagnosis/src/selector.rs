@@ -7,7 +7,7 @@ use crate::json::Json;
 /// Whether a label with this value, or its absence, satisfies an entry of `matchExpressions`.
 pub(crate) fn satisfies(expression: &Value, value: Option<&str>) -> bool {
     let values = expression["values"].items().iter().map(Json::text);
-    predicates::node::satisfies(expression["operator"].text(), values, value)
+    placement_rules::node::satisfies(expression["operator"].text(), values, value)
 }
 
 /// Whether a PersistentVolume's node affinity allows a Node.

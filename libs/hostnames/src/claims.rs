@@ -102,7 +102,9 @@ pub fn routed_hosts(ingress: &Ingress) -> impl Iterator<Item = String> {
 }
 
 fn aliases(ingress: &Ingress) -> impl Iterator<Item = &str> {
-    let annotation = ingress.annotations().get(&format!("{}server-alias", nginx::PREFIX));
+    let annotation = ingress
+        .annotations()
+        .get(&format!("{}server-alias", ingress_nginx::PREFIX));
     split_list(annotation.map_or("", String::as_str))
 }
 
@@ -136,7 +138,7 @@ pub fn of_ingress(ingress: &Ingress) -> Vec<HostClaim> {
     if ingress.spec.is_none() {
         return Vec::new();
     }
-    let (annotations, _) = nginx::annotations::parse(ingress.annotations(), ingress.namespace());
+    let (annotations, _) = ingress_nginx::annotations::parse(ingress.annotations(), ingress.namespace());
     let claim = HostClaim {
         is_secondary: annotations.canary.is_some(),
         ..HostClaim::from_metadata(&ingress.metadata)

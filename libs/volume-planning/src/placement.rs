@@ -177,7 +177,7 @@ impl Placement {
             for claim in claims_of(pod).filter(|claim| !following.contains(claim)) {
                 let is_there = match (self.chosen_for(&claim), self.objects.volume_of(&claim)) {
                     (Some(node), _) => node == target.name(),
-                    (None, Some(volume)) => predicates::volume::is_accessible_from(volume, target.into()),
+                    (None, Some(volume)) => placement_rules::volume::is_accessible_from(volume, target.into()),
                     (None, None) => true,
                 };
                 ensure!(is_there, "pod {}: its volume {claim} cannot be used there", pod.key());

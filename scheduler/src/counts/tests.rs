@@ -10,7 +10,7 @@ use api::core::v1::{
 };
 use api::labels::Selector;
 use api::meta::LabelSelector;
-use predicates::node::{RequiredNodeAffinity, tolerates};
+use placement_rules::node::{RequiredNodeAffinity, tolerates};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};

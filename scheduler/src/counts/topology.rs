@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use api::Object;
 use api::core::v1::{Node, PodSpec};
-use predicates::node::{RequiredNodeAffinity, tolerates};
+use placement_rules::node::{RequiredNodeAffinity, tolerates};
 
 use super::selection::hash_of;
 use super::table::Id;

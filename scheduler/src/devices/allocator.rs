@@ -11,7 +11,7 @@ use api::resource::v1::{
     DeviceConstraint, DeviceRequestAllocationResult, DeviceTaintRule,
 };
 use cel::device;
-use predicates::device::{rule_selects, tolerates};
+use placement_rules::device::{rule_selects, tolerates};
 use tokio::time::Instant;
 
 use super::capacity::{self, Capacities, is_shareable};

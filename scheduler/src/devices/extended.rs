@@ -9,8 +9,8 @@ use api::quota::EXTENDED_RESOURCE_CLAIM;
 use api::requests::ContainerLifetime;
 use api::resource::v1::{DeviceClaim, DeviceRequest, ExactDeviceRequest, ResourceClaim, ResourceClaimSpec};
 use api::{Object, ObjectKey};
-use predicates::claim::FINALIZER;
-use predicates::requests::containers_in_start_order;
+use placement_rules::claim::FINALIZER;
+use placement_rules::requests::containers_in_start_order;
 
 use super::capacity::amount;
 

@@ -26,9 +26,9 @@ use api::quota::DEVICE_CLASS_RESOURCE_PREFIX;
 use api::resource::v1::{AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use api::{Object, ObjectKey};
 use client::Event;
-use predicates::claim::{self, PodClaimRef};
-use predicates::device::{allocated, results};
-use predicates::node::{NodeLabelsRef, any_matches};
+use placement_rules::claim::{self, PodClaimRef};
+use placement_rules::device::{allocated, results};
+use placement_rules::node::{NodeLabelsRef, any_matches};
 use tokio::time::Instant;
 
 use self::allocator::AllocationInput;

@@ -9,7 +9,7 @@ use api::features::Feature;
 use api::quantity::Quantity;
 use api::resource::v1::{Device, ResourceSlice};
 use client::Event;
-use predicates::node::{NodeLabelsRef, any_matches};
+use placement_rules::node::{NodeLabelsRef, any_matches};
 
 use super::capacity::amount;
 use super::usage::DeviceUsage;

@@ -1,7 +1,7 @@
 //! Node selectors and node affinity.
 
 use api::core::v1::{NodeSelectorTerm, PodSpec, PreferredSchedulingTerm};
-use predicates::node::{RequiredNodeAffinity, any_matches, matches};
+use placement_rules::node::{RequiredNodeAffinity, any_matches, matches};
 
 use crate::cluster::ClusterCache;
 use crate::counts::label_hash;

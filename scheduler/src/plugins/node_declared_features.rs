@@ -1,7 +1,7 @@
 //! Rejects nodes whose kubelet does not declare a feature that the pod needs.
 
 use api::features::Feature;
-use predicates::declared_features;
+use placement_rules::declared_features;
 
 use crate::cluster::ClusterCache;
 use crate::framework::{ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};

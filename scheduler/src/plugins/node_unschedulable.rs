@@ -1,6 +1,6 @@
 //! Rejects cordoned nodes, unless the pod tolerates the unschedulable taint.
 
-use predicates::node::tolerates;
+use placement_rules::node::tolerates;
 
 use crate::cluster::ClusterCache;
 use crate::framework::{CORDON_TAINT, ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};

@@ -1,7 +1,7 @@
 //! Filters nodes by untolerated taints; `PreferNoSchedule` taints only lower the score.
 
 use api::core::v1::{Taint, Toleration};
-use predicates::node::tolerates;
+use placement_rules::node::tolerates;
 
 use crate::cluster::ClusterCache;
 use crate::framework::{

@@ -106,7 +106,7 @@ impl Target<'_> {
             return;
         };
         // It may have been expanded after the objects were saved.
-        if i128::from(predicates::volume::requested_bytes(&claim)) < i128::from(capacity) {
+        if i128::from(placement_rules::volume::requested_bytes(&claim)) < i128::from(capacity) {
             let size = volume_planning::restore::quantity(capacity);
             spec.insert("resources".into(), json!({"requests": {"storage": size}}));
         }

@@ -33,7 +33,7 @@ const ACTING_CODE: &[&str] = &[
     "kubelet/volumes/src",
     "libs/api/src",
     "libs/client/src",
-    "libs/predicates/src",
+    "libs/placement-rules/src",
     "libs/service-limits/src",
     "scheduler/src",
 ];

@@ -14,8 +14,8 @@ use client::{Client, DeleteParams, EventRecorder, EventType};
 use controller::{Action, Error, Queue};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use predicates::claim;
-use predicates::device::{allocated, rule_selects};
+use placement_rules::claim;
+use placement_rules::device::{allocated, rule_selects};
 
 use self::plan::{EVICTION_IN_PROGRESS, Eviction, NO_EFFECT, NO_EXECUTE, RuleImpact, TaintSource};
 use kube_controller_manager_shared::cached_pod::CachedPod;

@@ -7,7 +7,7 @@ use api::ObjectKey;
 use api::meta::{Condition, Time};
 use api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceSlice};
 use jiff::{SignedDuration, Timestamp};
-use predicates::device::{rule_selects, tolerates};
+use placement_rules::device::{rule_selects, tolerates};
 
 use kube_controller_manager_shared::conditions;
 

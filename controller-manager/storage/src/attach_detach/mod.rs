@@ -247,7 +247,7 @@ impl AttachDetachController {
     async fn complete_san_attachments(&self, attachments: &[Arc<VolumeAttachment>]) -> Result<(), Error> {
         let own = attachments
             .iter()
-            .filter(|it| it.spec.attacher == predicates::attachment::SAN_ATTACHER);
+            .filter(|it| it.spec.attacher == placement_rules::attachment::SAN_ATTACHER);
         for attachment in own.filter(|it| !it.status.as_ref().is_some_and(|status| status.attached)) {
             let api = self.client.api::<VolumeAttachment>();
             let patch = Patch::Merge(json!({"status": {"attached": true}}));

@@ -8,7 +8,7 @@ use api::Object;
 use api::core::v1::{AttachedVolume, Node, PersistentVolume, PersistentVolumeClaim};
 use api::meta::ObjectMeta;
 use api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
-use predicates::attachment;
+use placement_rules::attachment;
 
 use crate::storage_protection::claims_of;
 use kube_controller_manager_shared::cached_pod::CachedPod;

@@ -7,7 +7,7 @@ use api::core::v1::{Node, PersistentVolume, ResourceQuota};
 use api::quantity::Quantity;
 use jiff::Timestamp;
 use keelson_api::names::LOCAL_PROVISIONER;
-use predicates::volume::{capacity_bytes, class_of_volume};
+use placement_rules::volume::{capacity_bytes, class_of_volume};
 use serde_json::{Value, json};
 
 use super::objects::{self, API_VERSION, CLASSES, CONTENTS, finalizers, is_deleting, name, text};

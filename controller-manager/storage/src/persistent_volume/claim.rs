@@ -7,7 +7,9 @@ use api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use api::storage::v1::StorageClass;
 use client::EventType;
 use keelson_api::names::{LOCAL_PROVISIONER, NFS_PROVISIONER};
-use predicates::volume::{class_of_claim, find_best_match, has_explicit_class, is_bound_or_reserved_for, mismatch};
+use placement_rules::volume::{
+    class_of_claim, find_best_match, has_explicit_class, is_bound_or_reserved_for, mismatch,
+};
 
 use super::{BIND_COMPLETED, SELECTED_NODE, copy};
 use kube_controller_manager_shared::indexes::node_of;

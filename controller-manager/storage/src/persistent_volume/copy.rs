@@ -12,7 +12,7 @@ pub(crate) use keelson_api::names::VOLUME_NAMESPACE_LABEL as NAMESPACE_LABEL;
 use keelson_api::names::{
     COPIES_VOLUMES_ANNOTATION, COPY_SOURCE_CLAIM_ANNOTATION, LOCAL_PROVISIONER, VOLUME_NODE_LABEL,
 };
-use predicates::volume::{capacity_bytes, requested_bytes};
+use placement_rules::volume::{capacity_bytes, requested_bytes};
 
 use super::PROVISIONED_BY;
 use super::local_provisioner;
@@ -217,7 +217,10 @@ pub(crate) mod tests {
     fn claim_with_the_name_of_a_content_cannot_bind_its_volume() {
         let volume = snapshot_volume("snapshot-1", "content", &source(), Some(&node())).unwrap();
         let claim = PersistentVolumeClaim::from_value(json!({"metadata": {"namespace": "a", "name": "content"}}));
-        assert!(!predicates::volume::is_bound_or_reserved_for(&volume, &claim.unwrap()));
+        assert!(!placement_rules::volume::is_bound_or_reserved_for(
+            &volume,
+            &claim.unwrap()
+        ));
         assert_eq!(content_of(&volume), Some("content"));
     }
 }

@@ -6,7 +6,7 @@ use api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use api::storage::v1::StorageClass;
 use keelson_api::volume_backup::StoredBackup;
 use local_volumes::restore::{ExistingData, RestoreRequest};
-use predicates::volume::requested_bytes;
+use placement_rules::volume::requested_bytes;
 use volume_planning::restore::{RESTORED_VOLUME_PREFIX, check_location, directory_on, quantity};
 
 use super::copy::volume_mode;

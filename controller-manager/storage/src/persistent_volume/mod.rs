@@ -192,7 +192,7 @@ impl ClaimController {
             return Ok(Action::Done);
         };
         let (volumes, classes) = (self.volumes.list(), self.classes.list());
-        let class = predicates::volume::class_of_claim(&claim);
+        let class = placement_rules::volume::class_of_claim(&claim);
         let class = classes.iter().find(|candidate| candidate.name() == class);
         let pods = self.pods.by_index(NAMESPACE, claim.namespace()).into_iter();
         let waiting = pods.filter(|pod| {
@@ -431,7 +431,7 @@ impl ClaimController {
     fn report_provisioning_failure(&self, claim: &PersistentVolumeClaim, message: String) {
         let class = self
             .classes
-            .get(&ObjectKey::new("", predicates::volume::class_of_claim(claim)));
+            .get(&ObjectKey::new("", placement_rules::volume::class_of_claim(claim)));
         let plugin = provisioner_plugin_name(class.as_deref());
         self.errors.with_label_values(&[plugin, "provision"]).inc();
         self.events

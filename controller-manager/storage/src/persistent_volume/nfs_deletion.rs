@@ -34,7 +34,7 @@ pub(super) fn choose_node<'a>(volume: &PersistentVolume, nodes: &'a [Arc<Node>],
         nodes::is_ready(node)
             && nfs_provisioner::is_supported_by(node)
             && node.name().len() <= 63
-            && predicates::volume::is_accessible_from(volume, node.into())
+            && placement_rules::volume::is_accessible_from(volume, node.into())
     };
     let mut candidates: Vec<&str> = nodes
         .iter()

@@ -263,7 +263,7 @@ mod tests {
         for (rack, expected) in [("a", true), ("b", false)] {
             let node = Node::from_value(json!({"metadata": {"labels": {"rack": rack}}})).unwrap();
             assert_eq!(
-                predicates::volume::is_accessible_from(&volume, (&node).into()),
+                placement_rules::volume::is_accessible_from(&volume, (&node).into()),
                 expected
             );
         }

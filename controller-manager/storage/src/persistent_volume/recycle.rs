@@ -91,7 +91,7 @@ pub(crate) fn plan(volume: &PersistentVolume, found: Option<&CachedPod>, now: Ti
 fn deadline_seconds(volume: &PersistentVolume) -> i64 {
     let is_remote = volume.spec.as_ref().is_some_and(|spec| spec.nfs.is_some());
     let least = if is_remote { 300 } else { 60 };
-    (predicates::volume::capacity_bytes(volume) / GIBIBYTE * 30).max(least)
+    (placement_rules::volume::capacity_bytes(volume) / GIBIBYTE * 30).max(least)
 }
 
 fn pod(volume: &PersistentVolume, claim: &str) -> Pod {

@@ -53,7 +53,7 @@ pub(super) fn receive(volume: &PersistentVolume, source: &Node, nonce: &str) -> 
         source_address: SocketAddr::new(ip, port.try_into().ok()?).to_string(),
         nonce: nonce.to_owned(),
         volume_mode: VolumeMode::new(copy::volume_mode(volume) == "Block"),
-        capacity_bytes: predicates::volume::capacity_bytes(volume).unsigned_abs(),
+        capacity_bytes: placement_rules::volume::capacity_bytes(volume).unsigned_abs(),
     })
 }
 

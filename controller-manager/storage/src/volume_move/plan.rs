@@ -278,7 +278,7 @@ impl ObservedMove<'_> {
     }
 
     fn directory_on<'a>(&'a self, target: &'a Node, member: &Member<'_>) -> Result<&'a str, String> {
-        let class_name = predicates::volume::class_of_volume(member.volume);
+        let class_name = placement_rules::volume::class_of_volume(member.volume);
         let class = self.classes.iter().find(|class| class.name() == class_name);
         local_provisioner::volumes_directory(class.map(Arc::as_ref), target)
     }

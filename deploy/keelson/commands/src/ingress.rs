@@ -8,11 +8,11 @@ use api::Object as _;
 use api::core::v1::{ConfigMap, Secret};
 use api::networking::v1::Ingress;
 use hostnames::{HoldContext, HostClaim, HostLedger, HostOwners, HostPolicy, OwnershipTracker};
+use ingress_nginx::check::{self, Finding, Verdict};
 use keelson_host::cluster::api::{ApiClient, is_not_found};
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::system::block_on;
 use keelson_host::system::output;
-use nginx::check::{self, Finding, Verdict};
 use serde_json::Value;
 
 /// Migrate Ingresses written for ingress-nginx.
@@ -71,7 +71,7 @@ pub fn run(command: IngressCommand) -> Result<()> {
     let (text, refused) = report(&all, &related);
     output::line(text.trim_end());
     if let Some(file) = routes {
-        let written = nginx::convert::to_gateway_api(&all, &check::find_settings(&related), "front");
+        let written = ingress_nginx::convert::to_gateway_api(&all, &check::find_settings(&related), "front");
         let notes = written
             .left
             .iter()
@@ -285,7 +285,7 @@ fn render(findings: Vec<Finding>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use nginx::PREFIX;
+    use ingress_nginx::PREFIX;
     use serde_json::json;
 
     use super::*;

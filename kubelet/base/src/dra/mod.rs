@@ -20,7 +20,7 @@ use kubelet_proto::dra::{
     NodeUnprepareResourcesResponse,
 };
 use parking_lot::Mutex;
-use predicates::claim::{self, PodClaimRef};
+use placement_rules::claim::{self, PodClaimRef};
 use prepared::{ClaimCheckpoint, ClaimInfo};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -7,7 +7,7 @@ use crate::cpus::CpuSet;
 use crate::runtime::resources::units;
 use api::core::v1::{Container, Pod};
 use api::requests::{ContainerLifetime, aggregate};
-use predicates::requests::containers_in_start_order;
+use placement_rules::requests::containers_in_start_order;
 use std::collections::BTreeMap;
 
 /// A device whose plugin reports its NUMA nodes.

@@ -3,8 +3,8 @@
 use api::core::v1::{Container, Pod, ResourceRequirements};
 use api::meta::Quantity;
 use api::requests::aggregate;
-use predicates::requests::{self, containers_in_start_order};
-use predicates::resources::ResourceAmounts;
+use placement_rules::requests::{self, containers_in_start_order};
+use placement_rules::resources::ResourceAmounts;
 use proto::cri;
 use std::collections::BTreeMap;
 

@@ -15,7 +15,7 @@ use kubelet_base::pinning::PinningError;
 use kubelet_base::runtime::features::RuntimeFeatures;
 use kubelet_base::runtime::resources::{ResourceList, all_containers};
 use kubelet_base::threshold::PressureCondition;
-use predicates::declared_features;
+use placement_rules::declared_features;
 use std::collections::BTreeSet;
 
 /// The reason and message with which the pod's phase becomes Failed.

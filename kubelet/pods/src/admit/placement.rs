@@ -2,7 +2,7 @@
 
 use super::AdmissionRejection;
 use api::core::v1::{Node, Pod};
-use predicates::node::{NodeLabelsRef, RequiredNodeAffinity, tolerates};
+use placement_rules::node::{NodeLabelsRef, RequiredNodeAffinity, tolerates};
 
 pub(super) const AFFINITY_REASON: &str = "NodeAffinity";
 pub(super) const TAINTS_REASON: &str = "TaintToleration";

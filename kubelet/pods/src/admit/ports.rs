@@ -2,7 +2,7 @@
 
 use super::AdmissionRejection;
 use api::core::v1::Pod;
-use predicates::ports::{self, HostPort};
+use placement_rules::ports::{self, HostPort};
 use std::collections::{HashMap, HashSet};
 
 pub(super) const REASON: &str = "NodePorts";

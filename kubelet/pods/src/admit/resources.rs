@@ -4,7 +4,7 @@ use super::AdmissionRejection;
 use api::core::v1::Pod;
 use kubelet_base::dra::extended;
 use kubelet_base::runtime::resources::{self, ResourceList, milli};
-use predicates::resources::ResourceAmounts;
+use placement_rules::resources::ResourceAmounts;
 
 pub(super) fn check(pod: &Pod, others: &[&Pod], allocatable: &ResourceList) -> Result<(), AdmissionRejection> {
     let count = others.len() as i64;

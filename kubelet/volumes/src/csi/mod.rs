@@ -26,7 +26,7 @@ use kubelet_proto::csi::{
     NodeUnpublishVolumeResponse, method,
 };
 use parking_lot::Mutex;
-use predicates::attachment;
+use placement_rules::attachment;
 use records::{CsiVolumeRecord, PLUGIN_DIR, STAGING_DIR};
 use spec::{CsiVolumeSpec, SecretRef, pod_info};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 
 use super::VolumeError;
 use super::local::{self, io_error};
-use predicates::attachment;
+use placement_rules::attachment;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

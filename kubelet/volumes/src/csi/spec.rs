@@ -8,7 +8,7 @@ use kubelet_proto::csi::VolumeCapability;
 use kubelet_proto::csi::node_service_capability::rpc::Type as NodeCapability;
 use kubelet_proto::csi::volume_capability::access_mode::Mode;
 use kubelet_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
-use predicates::attachment::hashed_name;
+use placement_rules::attachment::hashed_name;
 use std::collections::BTreeMap;
 
 /// Namespace and name.

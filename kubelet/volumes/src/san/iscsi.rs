@@ -122,7 +122,7 @@ impl IscsiLun {
         ) {
             (interface, None) => interface.to_owned(),
             (DEFAULT_INTERFACE, Some(name)) => {
-                format!("keelson-{}", &predicates::attachment::hashed_name(&[name])[4..20])
+                format!("keelson-{}", &placement_rules::attachment::hashed_name(&[name])[4..20])
             }
             (interface, Some(_)) => {
                 return Err(VolumeError::Mount(format!(

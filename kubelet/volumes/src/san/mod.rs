@@ -14,7 +14,7 @@ use api::core::v1::{LocalVolumeSource, PersistentVolume, PersistentVolumeSpec, P
 use fibre_channel::FibreChannelLun;
 use iscsi::{ChapSettings, IscsiLun};
 use kubelet_base::state_file;
-use predicates::attachment::{self, SAN_ATTACHER};
+use placement_rules::attachment::{self, SAN_ATTACHER};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 

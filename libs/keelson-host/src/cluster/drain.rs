@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use api::Object;
 use api::core::v1::{Node, PersistentVolume, Pod, PodSpec, Taint};
-use predicates::node::{RequiredNodeAffinity, tolerates};
-use predicates::volume::is_accessible_from;
+use placement_rules::node::{RequiredNodeAffinity, tolerates};
+use placement_rules::volume::is_accessible_from;
 use serde_json::json;
 
 use super::api::{ApiClient, status_code};

@@ -278,7 +278,7 @@ impl ClusterObjects {
         for claim in claims_of(pod) {
             let can_follow = self.volume_of(&claim).is_none_or(|volume| {
                 moving.iter().any(|it| it.name() == volume.name())
-                    || predicates::volume::is_accessible_from(volume, target.into())
+                    || placement_rules::volume::is_accessible_from(volume, target.into())
             });
             ensure!(
                 can_follow,

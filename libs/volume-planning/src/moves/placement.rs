@@ -4,8 +4,8 @@ use anyhow::{Result, bail, ensure};
 use api::Object as _;
 use api::core::v1::{Node, Pod, PodAffinityTerm, PodSpec};
 use api::labels::Selector;
-use predicates::node::{RequiredNodeAffinity, tolerates};
-use predicates::resources::ResourceAmounts;
+use placement_rules::node::{RequiredNodeAffinity, tolerates};
+use placement_rules::resources::ResourceAmounts;
 
 use super::ClusterObjects;
 
@@ -92,9 +92,9 @@ fn check_requests(spec: &PodSpec, target: &Node, neighbors: &[&PodSpec]) -> Resu
         .flat_map(|status| status.allocatable.iter().flatten());
     let mut free = ResourceAmounts::from_list(allocatable);
     for neighbor in neighbors {
-        free.subtract(&predicates::requests::of_pod(neighbor, None));
+        free.subtract(&placement_rules::requests::of_pod(neighbor, None));
     }
-    let requests = predicates::requests::of_pod(spec, None);
+    let requests = placement_rules::requests::of_pod(spec, None);
     let is_short = |name: &&str| requests.get(name) > free.get(name).max(0);
     if let Some(name) = requests.names().find(is_short) {
         bail!("the node has too little unrequested {name}; move other pods away, or choose another node");

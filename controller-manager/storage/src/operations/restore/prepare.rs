@@ -179,7 +179,7 @@ impl ObservedRestore<'_> {
         let node_name = self.object.spec.node_name.as_deref().or(node_of(volume));
         let node_name = node_name.unwrap_or_default();
         let node = (self.node)(node_name).with_context(|| format!("the node {node_name} does not exist"))?;
-        let class = (self.class)(predicates::volume::class_of_volume(volume));
+        let class = (self.class)(placement_rules::volume::class_of_volume(volume));
         let directory = directory_on(&node, class.as_deref())?;
         let limit = overwrite.not_after.0.min(self.now + TERMINATION_TIME);
         let existing_data = existing_data(volume, node_name, limit);

@@ -11,7 +11,7 @@ use keelson_host::node::node_volumes::describe;
 use keelson_host::system::output;
 use local_volumes::legacy::MoveOrder;
 use local_volumes::{JsonAnnotation as _, PROVISIONED_BY};
-use predicates::volume::is_accessible_from;
+use placement_rules::volume::is_accessible_from;
 use volume_planning::moves::{MoveOptions, is_movable, plan};
 
 use super::moves;
