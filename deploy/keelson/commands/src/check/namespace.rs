@@ -1,8 +1,9 @@
 //! The namespace that holds every object of a run.
 
 use anyhow::{Result, ensure};
-use diagnosis::Json;
-use jiff::{SignedDuration, Timestamp};
+use api::Object as _;
+use api::core::v1::{Namespace, PersistentVolumeClaim};
+use jiff::SignedDuration;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::system::output;
 use serde_json::{Value, json};
@@ -19,9 +20,9 @@ pub const MAX_RUN_TIME: SignedDuration = SignedDuration::from_hours(1);
 
 /// Also deletes the namespaces of runs that were killed.
 pub async fn create(api: &ApiClient) -> Result<String> {
-    let earlier = api.list(NAMESPACES, LABEL).await?;
+    let earlier: Vec<Namespace> = api.list_labeled(NAMESPACES, LABEL).await?;
     let metadata = json!({"generateName": NAME_PREFIX, "labels": {LABEL: "true"}});
-    let own = api.create(NAMESPACES, &json!({"metadata": metadata})).await?;
+    let own = Namespace::from_value(api.create(NAMESPACES, &json!({"metadata": metadata})).await?)?;
     output::line(format_args!("testing in the temporary namespace {}", own.name()));
     for namespace in earlier.iter().filter(|namespace| is_abandoned(namespace, &own)) {
         let name = namespace.name();
@@ -34,13 +35,12 @@ pub async fn create(api: &ApiClient) -> Result<String> {
 }
 
 /// Both times are the API server's, so this host's clock does not matter.
-fn is_abandoned(namespace: &Value, own: &Value) -> bool {
-    let created = |object: &Value| object["metadata"]["creationTimestamp"].text().parse::<Timestamp>();
-    let (Ok(then), Ok(now)) = (created(namespace), created(own)) else {
+fn is_abandoned(namespace: &Namespace, own: &Namespace) -> bool {
+    let (Some(then), Some(now)) = (&namespace.metadata.creation_timestamp, &own.metadata.creation_timestamp) else {
         return false;
     };
     // Unlike the label, this field cannot be added to another namespace later.
-    namespace["metadata"]["generateName"] == NAME_PREFIX && now.duration_since(then) > MAX_RUN_TIME
+    namespace.metadata.generate_name.as_deref() == Some(NAME_PREFIX) && now.0.duration_since(then.0) > MAX_RUN_TIME
 }
 
 pub async fn delete(run: &CheckRun<'_>) {
@@ -53,7 +53,8 @@ pub async fn delete(run: &CheckRun<'_>) {
 
 async fn delete_and_wait(run: &CheckRun<'_>) -> Result<()> {
     let path = format!("{NAMESPACES}/{}", run.namespace);
-    let claims = run.api.list(&run.path("v1", "persistentvolumeclaims"), "").await;
+    let claims_path = run.path("v1", "persistentvolumeclaims");
+    let claims = run.api.list_objects::<PersistentVolumeClaim>(&claims_path).await;
     run.api.delete(&path).await?;
 
     let is_gone = |object: &Result<Value>| object.as_ref().is_ok_and(Value::is_null);
@@ -64,7 +65,7 @@ async fn delete_and_wait(run: &CheckRun<'_>) -> Result<()> {
         run.namespace
     );
     for claim in claims.unwrap_or_default() {
-        let Some(name) = claim["spec"]["volumeName"].as_str() else {
+        let Some(name) = claim.spec.and_then(|spec| spec.volume_name) else {
             continue;
         };
         let path = format!("/api/v1/persistentvolumes/{name}");
@@ -83,7 +84,10 @@ mod tests {
 
     #[test]
     fn only_old_namespaces_of_the_command_are_abandoned() {
-        let namespace = |prefix: &str, time: &str| json!({"metadata": {"generateName": prefix, "creationTimestamp": format!("2026-01-01T{time}Z")}});
+        let namespace = |prefix: &str, time: &str| {
+            let metadata = json!({"generateName": prefix, "creationTimestamp": format!("2026-01-01T{time}Z")});
+            Namespace::from_value(json!({"metadata": metadata})).unwrap()
+        };
         let own = namespace(NAME_PREFIX, "12:00:00");
         for (prefix, time, expected) in [
             (NAME_PREFIX, "10:59:00", true),

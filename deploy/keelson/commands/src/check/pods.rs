@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
 use api::Object as _;
+use api::core::v1::{ContainerState, Event, Pod};
 use check_pod::{Outcome, Probe, Task};
-use diagnosis::Json;
 use futures_util::{StreamExt, stream};
 use keelson_host::cluster::exec;
 use serde_json::{Value, json};
@@ -102,10 +102,10 @@ pub async fn start(run: &CheckRun<'_>) -> Result<Vec<CheckPod>> {
     let created: Vec<_> = created.buffer_unordered(CONCURRENCY).collect().await;
     let nodes_by_pod = BTreeMap::from_iter(created.into_iter().flatten());
 
-    let have_settled = |pods: &Result<Vec<Value>>| pods.as_ref().is_ok_and(|pods| pods.iter().all(has_settled));
+    let have_settled = |pods: &Result<Vec<Pod>>| pods.as_ref().is_ok_and(|pods| pods.iter().all(has_settled));
     let listed = poll(
         run.start_timeout(),
-        async || run.api.list(&path, "").await,
+        async || run.api.list_objects::<Pod>(&path).await,
         have_settled,
     )
     .await?;
@@ -113,40 +113,58 @@ pub async fn start(run: &CheckRun<'_>) -> Result<Vec<CheckPod>> {
     let events = warning_events(run).await;
     let mut running = Vec::new();
     for (name, node) in nodes_by_pod {
-        let pod = listed.get(name.as_str()).copied().unwrap_or(&Value::Null);
+        let pod = listed.get(name.as_str()).copied();
         let verdict = judge_start(pod, &events);
         let is_running = verdict == Verdict::Passed;
         run.results.record(Check::Pods, &node, verdict);
         if is_running {
-            let addresses = pod["status"]["podIPs"].items().iter();
-            let addresses = addresses.filter_map(|entry| entry["ip"].text().parse().ok()).collect();
+            let addresses = pod.and_then(|pod| pod.status.as_ref()?.pod_ips.as_ref());
+            let addresses = addresses.into_iter().flatten();
+            let addresses = addresses.filter_map(|entry| entry.ip.parse().ok()).collect();
             running.push(CheckPod { name, node, addresses });
         }
     }
     Ok(running)
 }
 
-fn container_state(pod: &Value) -> &Value {
-    &pod["status"]["containerStatuses"][0]["state"]
+fn container_state(pod: &Pod) -> Option<&ContainerState> {
+    pod.status
+        .as_ref()?
+        .container_statuses
+        .as_ref()?
+        .first()?
+        .state
+        .as_ref()
 }
 
-fn lacks_image(pod: &Value) -> bool {
-    container_state(pod)["waiting"]["reason"] == "ErrImageNeverPull"
+fn lacks_image(pod: &Pod) -> bool {
+    let reason = container_state(pod).and_then(|state| state.waiting.as_ref()?.reason.as_deref());
+    reason == Some("ErrImageNeverPull")
 }
 
-fn is_running(pod: &Value) -> bool {
-    pod["status"]["phase"] == "Running" && pod["status"]["podIP"].is_string()
+pub fn phase(pod: &Pod) -> Option<&str> {
+    pod.status.as_ref()?.phase.as_deref()
 }
 
-fn has_settled(pod: &Value) -> bool {
-    is_running(pod) || lacks_image(pod) || pod["status"]["phase"] == "Failed"
+fn is_running(pod: &Pod) -> bool {
+    phase(pod) == Some("Running") && pod.status.as_ref().is_some_and(|status| status.pod_ip.is_some())
 }
 
-fn judge_start(pod: &Value, events: &[Value]) -> Verdict {
-    let image = pod["spec"]["containers"][0]["image"].text();
+fn has_settled(pod: &Pod) -> bool {
+    is_running(pod) || lacks_image(pod) || phase(pod) == Some("Failed")
+}
+
+fn judge_start(pod: Option<&Pod>, events: &[Event]) -> Verdict {
+    let Some(pod) = pod else {
+        return Verdict::failed("the pod is not running: it was deleted.");
+    };
+    let container = pod.spec.as_ref().and_then(|spec| spec.containers.first());
+    let image = container
+        .and_then(|container| container.image.as_deref())
+        .unwrap_or_default();
     if is_running(pod) {
         Verdict::Passed
-    } else if !pod.is_null() && image != check_pod::IMAGE {
+    } else if image != check_pod::IMAGE {
         Verdict::failed(format_args!(
             "admission changed the pod's image to {image}; exempt {}",
             check_pod::IMAGE
@@ -158,32 +176,32 @@ fn judge_start(pod: &Value, events: &[Value]) -> Verdict {
     }
 }
 
-pub async fn warning_events(run: &CheckRun<'_>) -> Vec<Value> {
+pub async fn warning_events(run: &CheckRun<'_>) -> Vec<Event> {
     let path = run.path("v1", "events?fieldSelector=type%3DWarning");
-    run.api.list(&path, "").await.unwrap_or_default()
+    run.api.list_objects(&path).await.unwrap_or_default()
 }
 
 /// Why a pod has not started, or has failed.
-pub fn explain(pod: &Value, events: &[Value]) -> String {
+pub fn explain(pod: &Pod, events: &[Event]) -> String {
     let state = container_state(pod);
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let scheduled = conditions.find(|condition| condition.type_ == "PodScheduled");
     let event = events
         .iter()
-        .rfind(|event| event["involvedObject"]["name"] == pod.name());
+        .rfind(|event| event.involved_object.name.as_deref() == Some(pod.name()));
     let messages = [
-        &pod["status"]["message"],
-        &state["terminated"]["message"],
-        &state["waiting"]["message"],
-        &pod.condition("PodScheduled")["message"],
-        event.map_or(&Value::Null, |event| &event["message"]),
+        pod.status.as_ref().and_then(|status| status.message.as_ref()),
+        state.and_then(|state| state.terminated.as_ref()?.message.as_ref()),
+        state.and_then(|state| state.waiting.as_ref()?.message.as_ref()),
+        scheduled.and_then(|condition| condition.message.as_ref()),
+        event.and_then(|event| event.message.as_ref()),
     ];
-    if let Some(message) = messages.into_iter().map(Json::text).find(|message| !message.is_empty()) {
-        return message.to_owned();
+    if let Some(message) = messages.into_iter().flatten().find(|message| !message.is_empty()) {
+        return message.clone();
     }
-    let cause = if pod.is_null() {
-        "it was deleted."
-    } else if pod["spec"]["nodeName"].is_null() {
+    let cause = if pod.spec.as_ref().is_none_or(|spec| spec.node_name.is_none()) {
         "it was not scheduled. Check that kube-scheduler is running."
-    } else if state.is_null() {
+    } else if state.is_none() {
         "the kubelet has not reported on it. See `journalctl -u kubelet` on the node."
     } else {
         "it did not start in time. See `journalctl -u kubelet` on the node, or raise --timeout."
@@ -257,31 +275,36 @@ mod tests {
 
     #[test]
     fn pod_that_does_not_start_is_explained() {
-        let pod = |node: Option<&str>, status| {
-            let spec = json!({"nodeName": node, "containers": [{"image": check_pod::IMAGE}]});
-            json!({"metadata": {"name": "p"}, "spec": spec, "status": status})
+        let pod = |node: Option<&str>, status: Value| {
+            let spec = json!({"containers": [{"image": check_pod::IMAGE}]});
+            let mut pod = Pod::from_value(json!({"metadata": {"name": "p"}, "spec": spec, "status": status})).unwrap();
+            pod.spec.as_mut().unwrap().node_name = node.map(String::from);
+            Some(pod)
         };
         let waiting = |state| json!({"containerStatuses": [{"state": {"waiting": state}}]});
         let creating = || waiting(json!({"reason": "ContainerCreating"}));
-        let event = |pod: &str| vec![json!({"involvedObject": {"name": pod}, "message": "no CNI plugin"})];
+        let event = |pod: &str| {
+            let event = json!({"involvedObject": {"name": pod}, "message": "no CNI plugin"});
+            vec![Event::from_value(event).unwrap()]
+        };
         let unschedulable = json!({"conditions": [{"type": "PodScheduled", "message": "Too many pods"}]});
         for (pod, events, expected) in [
-            (Value::Null, vec![], "it was deleted"),
+            (None, vec![], "it was deleted"),
             (pod(None, json!({})), vec![], "kube-scheduler"),
             (pod(None, unschedulable), vec![], "Too many pods"),
             (pod(Some("a"), json!({})), vec![], "has not reported"),
             (pod(Some("a"), creating()), event("p"), "no CNI plugin"),
             (pod(Some("a"), creating()), event("other"), "did not start in time"),
         ] {
-            let verdict = judge_start(&pod, &events);
+            let verdict = judge_start(pod.as_ref(), &events);
             assert!(
                 matches!(&verdict, Verdict::Failed(cause) if cause.contains(expected)),
                 "{expected}: {verdict:?}"
             );
         }
-        let mut on_old_node = pod(Some("a"), waiting(json!({"reason": "ErrImageNeverPull"})));
-        assert!(matches!(judge_start(&on_old_node, &[]), Verdict::Skipped(_)));
-        on_old_node["spec"]["containers"][0]["image"] = "mirror.example/check:1".into();
-        assert!(matches!(judge_start(&on_old_node, &[]), Verdict::Failed(_)));
+        let mut on_old_node = pod(Some("a"), waiting(json!({"reason": "ErrImageNeverPull"}))).unwrap();
+        assert!(matches!(judge_start(Some(&on_old_node), &[]), Verdict::Skipped(_)));
+        on_old_node.spec.as_mut().unwrap().containers[0].image = Some("mirror.example/check:1".into());
+        assert!(matches!(judge_start(Some(&on_old_node), &[]), Verdict::Failed(_)));
     }
 }

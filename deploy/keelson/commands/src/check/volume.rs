@@ -1,9 +1,12 @@
 //! Writes to a new volume of the default StorageClass.
 
 use anyhow::Result;
+use api::Object as _;
+use api::core::v1::{PersistentVolume, Pod};
+use api::storage::v1::StorageClass;
 use check_pod::Task;
-use diagnosis::Json;
-use serde_json::{Value, json};
+use placement_rules::volume::class_of_volume;
+use serde_json::json;
 
 use super::pods::{self, CheckPod};
 use super::results::{Check, Verdict};
@@ -25,8 +28,8 @@ pub async fn check(run: &CheckRun<'_>, pods: &[CheckPod]) {
 }
 
 async fn write(run: &CheckRun<'_>, pods: &[CheckPod]) -> Result<Verdict> {
-    let classes = run.api.list("/apis/storage.k8s.io/v1/storageclasses", "").await?;
-    let volumes = run.api.list("/api/v1/persistentvolumes", "").await?;
+    let classes: Vec<StorageClass> = run.api.list_objects("/apis/storage.k8s.io/v1/storageclasses").await?;
+    let volumes: Vec<PersistentVolume> = run.api.list_objects("/api/v1/persistentvolumes").await?;
     let class = match choose_class(&classes, &volumes) {
         Ok(class) => class,
         Err(reason) => return Ok(Verdict::skipped(reason)),
@@ -51,12 +54,10 @@ async fn write(run: &CheckRun<'_>, pods: &[CheckPod]) -> Result<Verdict> {
     run.api.create(&run.path("v1", "pods"), &pod).await?;
 
     let path = run.path("v1", &format!("pods/{NAME}"));
-    let has_ended = |pod: &Result<Value>| {
-        let phase = pod.as_ref().map(|pod| pod["status"]["phase"].text());
-        matches!(phase, Ok("Succeeded" | "Failed"))
-    };
-    let pod = poll(run.start_timeout(), async || run.api.get(&path).await, has_ended).await?;
-    if pod["status"]["phase"] == "Succeeded" {
+    let read = async || anyhow::Ok(Pod::from_value(run.api.get(&path).await?)?);
+    let has_ended = |pod: &Result<Pod>| matches!(pod.as_ref().map(pods::phase), Ok(Some("Succeeded" | "Failed")));
+    let pod = poll(run.start_timeout(), read, has_ended).await?;
+    if pods::phase(&pod) == Some("Succeeded") {
         return Ok(Verdict::Passed);
     }
     let cause = pods::explain(&pod, &pods::warning_events(run).await);
@@ -66,22 +67,23 @@ async fn write(run: &CheckRun<'_>, pods: &[CheckPod]) -> Result<Verdict> {
 }
 
 /// The default class, unless a claim would leave a volume behind, or take and then delete an administrator's.
-fn choose_class<'a>(classes: &'a [Value], volumes: &[Value]) -> Result<&'a str, String> {
-    let is_default = |class: &&Value| class["metadata"]["annotations"][DEFAULT_CLASS_ANNOTATION] == "true";
+fn choose_class<'a>(classes: &'a [StorageClass], volumes: &[PersistentVolume]) -> Result<&'a str, String> {
+    let is_default = |class: &&StorageClass| {
+        let value = class.annotations().get(DEFAULT_CLASS_ANNOTATION);
+        value.is_some_and(|value| value == "true")
+    };
     let defaults = classes.iter().filter(is_default);
-    let Some(class) = defaults.max_by_key(|class| class["metadata"]["creationTimestamp"].text()) else {
+    let Some(class) = defaults.max_by_key(|class| class.metadata.creation_timestamp.clone()) else {
         return Err("there is no default StorageClass".into());
     };
     let name = class.name();
-    if class["provisioner"] == "kubernetes.io/no-provisioner" || class["reclaimPolicy"] != "Delete" {
+    if class.provisioner == "kubernetes.io/no-provisioner" || class.reclaim_policy.as_deref() != Some("Delete") {
         return Err(format!(
             "the StorageClass {name} does not create and delete its volumes"
         ));
     }
-    let is_unclaimed = |volume: &&Value| {
-        let legacy_class = &volume["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"];
-        let has_class = volume["spec"]["storageClassName"] == name || legacy_class == name;
-        has_class && volume["spec"]["claimRef"].is_null()
+    let is_unclaimed = |volume: &&PersistentVolume| {
+        class_of_volume(volume) == name && volume.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_none())
     };
     match volumes.iter().find(is_unclaimed) {
         Some(volume) => Err(format!("a claim could bind the existing volume {}", volume.name())),
@@ -97,15 +99,17 @@ mod tests {
     fn claim_never_takes_or_leaves_a_volume() {
         let class = |is_default: &str, provisioner: &str, policy: &str| {
             let metadata = json!({"name": "fast", "annotations": {DEFAULT_CLASS_ANNOTATION: is_default}});
-            json!({"metadata": metadata, "provisioner": provisioner, "reclaimPolicy": policy})
+            let class = json!({"metadata": metadata, "provisioner": provisioner, "reclaimPolicy": policy});
+            StorageClass::from_value(class).unwrap()
         };
         let usable = || class("true", "example.com/csi", "Delete");
-        let volume = |class: &str, claim| json!({"spec": {"storageClassName": class, "claimRef": claim}});
+        let volume = |spec: serde_json::Value| PersistentVolume::from_value(json!({"spec": spec})).unwrap();
+        let bound = volume(json!({"storageClassName": "fast", "claimRef": {"name": "db"}}));
         for (class, volumes, is_chosen) in [
             (usable(), vec![], true),
-            (usable(), vec![volume("fast", json!({"name": "db"}))], true),
-            (usable(), vec![volume("other", Value::Null)], true),
-            (usable(), vec![volume("fast", Value::Null)], false),
+            (usable(), vec![bound], true),
+            (usable(), vec![volume(json!({"storageClassName": "other"}))], true),
+            (usable(), vec![volume(json!({"storageClassName": "fast"}))], false),
             (class("false", "example.com/csi", "Delete"), vec![], false),
             (class("true", "example.com/csi", "Retain"), vec![], false),
             (class("true", "kubernetes.io/no-provisioner", "Delete"), vec![], false),
