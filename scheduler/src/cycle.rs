@@ -183,7 +183,7 @@ impl NodePicker {
     pub(crate) fn find_feasible_nodes(
         &mut self,
         cycle: CycleContext<'_>,
-        promised: Option<&str>,
+        nominated: Option<&str>,
     ) -> Result<FeasibleNodes, FitError> {
         let nodes = cycle.cluster.nodes();
         let checks = prepare(&self.profile, cycle, |_| true);
@@ -199,7 +199,7 @@ impl NodePicker {
             });
         }
         let mut search = NodeSearch::new(&checks, cycle.pod);
-        if let Some(node) = promised.and_then(|node| cycle.cluster.node(node))
+        if let Some(node) = nominated.and_then(|node| cycle.cluster.node(node))
             && checks.iter().all(|(_, check)| check.check(node) == FilterVerdict::Fits)
         {
             search.feasible.push(node);

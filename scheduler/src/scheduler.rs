@@ -472,14 +472,14 @@ impl Scheduler {
         self.nominees.apply_for(pod, &mut self.cluster);
         let queries = self.cluster.register_queries(pod);
         let cluster = &self.cluster;
-        let promised = self.nominees.node_of(&pod.key);
+        let nominated = self.nominees.node_of(&pod.key);
         let picker = self.profiles.for_pod_mut(pod);
         let cycle = CycleContext {
             pod,
             cluster,
             queries: &queries,
         };
-        let mut feasible = isolate(&pod.key, || picker.find_feasible_nodes(cycle, promised))
+        let mut feasible = isolate(&pod.key, || picker.find_feasible_nodes(cycle, nominated))
             .map_err(|why| FitError::refused(cluster, why))??;
         if queries.depends_on_other_pods() && self.nominees.hide(&mut self.cluster) {
             feasible = self.confirm(pod, &queries, feasible)?;
@@ -517,8 +517,8 @@ impl Scheduler {
         let node = picker
             .choose_with(CycleContext { pod, cluster, queries }, feasible, added)
             .node;
-        if let Some((promised, _)) = self.nominees.withdraw(&pod.key, &mut self.cluster)
-            && promised != node
+        if let Some((nominated, _)) = self.nominees.withdraw(&pod.key, &mut self.cluster)
+            && nominated != node
         {
             self.requeue_on(ClusterEvent::PodRemoved(pod), now);
         }

@@ -85,10 +85,10 @@ async fn interrupted(
             .iter()
             .map(|it| it.as_ref().and_then(|it| it.object.spec.group.clone())),
     );
-    let is_whole = groups
+    let are_all_in_one_group = groups
         .iter()
         .all(|group| group.is_some() && Some(group) == groups.first());
-    if restores.iter().any(|(_, spec)| spec.group.is_some()) && !is_whole {
+    if restores.iter().any(|(_, spec)| spec.group.is_some()) && !are_all_in_one_group {
         found.fill_with(|| None);
     }
     Ok(found)
