@@ -12,8 +12,8 @@ use api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use api::{Object, ObjectKey};
 use client::Event;
 use keelson_api::names::LOCAL_PROVISIONER;
-use predicates::node::NodeLabelsRef;
-use predicates::volume::{
+use placement_rules::node::NodeLabelsRef;
+use placement_rules::volume::{
     capacity_bytes, class_of_claim, find_best_match, is_accessible_from, is_in_allowed_topologies, requested_bytes,
 };
 
@@ -351,7 +351,7 @@ impl VolumeCache {
         let promised = promised.map(|(volume, _)| volume.as_str());
         let is_candidate = |volume: &&Arc<PersistentVolume>| match promised {
             Some(promised) => volume.name() == promised,
-            None => predicates::volume::class_of_volume(volume) == class.name(),
+            None => placement_rules::volume::class_of_volume(volume) == class.name(),
         };
         let node = claim
             .annotations()

@@ -1,14 +1,11 @@
 //! Rejects cordoned nodes, unless the pod tolerates the unschedulable taint.
 
-use predicates::node::tolerates;
+use placement_rules::node::tolerates;
 
 use crate::cluster::ClusterCache;
-use crate::framework::{ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};
+use crate::framework::{CORDON_TAINT, ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
-
-/// The taint that kube-controller-manager gives a cordoned node.
-pub(crate) const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 
 #[derive(Debug)]
 pub struct NodeUnschedulable;
