@@ -94,16 +94,7 @@ pub(super) fn clone_volume(
             capacity_bytes(source)
         ));
     }
-    let topologies = class.allowed_topologies.as_deref().unwrap_or_default();
-    let is_allowed = topologies.iter().any(|topology| {
-        let mut terms = topology.match_label_expressions.iter().flatten();
-        terms.all(|term| {
-            node.labels()
-                .get(&term.key)
-                .is_some_and(|value| term.values.contains(value))
-        })
-    });
-    if !topologies.is_empty() && !is_allowed {
+    if !placement_rules::volume::is_in_allowed_topologies(class, node.into()) {
         return Err(format!(
             "the source is on node {}, outside the allowedTopologies of StorageClass {}",
             node.name(),

@@ -40,8 +40,8 @@ pub(super) fn volume(
             "the requested size must be at least the backup's {size}; create the claim again"
         ));
     }
-    directory_on(node, Some(class)).map_err(|error| error.to_string())?;
-    check_location(node, backup).map_err(|error| error.to_string())?;
+    directory_on(node, Some(class)).map_err(|error| format!("{error:#}"))?;
+    check_location(node, backup).map_err(|error| format!("{error:#}"))?;
     Ok(volume)
 }
 
