@@ -462,7 +462,6 @@ async fn definitions(clients: &[Arc<TestClient>]) {
             wait.pause("not served").await;
         }
     }
-    tracing::info!("custom resource served by all after {:?}", start.elapsed());
     for (index, client) in clients.iter().enumerate() {
         let object = json!({"apiVersion": "a.example/v1", "kind": "Foo", "metadata": {"name": format!("f{index}")}});
         let created = client

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use api::core::v1::{Node, Pod};
 use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
-use predicates::node::NodeLabelsRef;
-use predicates::volume::is_in_allowed_topologies;
+use placement_rules::node::NodeLabelsRef;
+use placement_rules::volume::is_in_allowed_topologies;
 
 use crate::moves::{ClusterObjects, check_replacement, claims_of, node_of};
 use crate::restore::{directory_on, is_ready};
