@@ -259,12 +259,12 @@ fn read_settings(cluster: &dyn ClusterView) -> (ControllerSettings, Vec<IngressP
         AnnotationSupport::Refused(instead) => Some(format!("{key} is not supported: {instead}")),
         _ => None,
     });
-    let messages = unsupported
-        .chain(parsed.faults.clone())
-        .chain(parsed.unenforceable.clone());
+    let faults = parsed.faults.iter().chain(&parsed.unenforceable);
+    let messages = Vec::from_iter(unsupported.chain(faults.map(ToString::to_string)));
     (
         parsed,
         messages
+            .into_iter()
             .map(|message| IngressProblem::in_config_map(settings::CONFIG_MAP, message))
             .collect(),
     )

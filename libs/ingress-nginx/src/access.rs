@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::PREFIX;
-use crate::support;
+use crate::{Fault, PREFIX, support};
 
 /// Annotation prefixes of other ingress controllers, and ingress-nginx's legacy prefix.
 const OTHER_CONTROLLER_PREFIXES: [&str; 5] = [
@@ -47,7 +46,7 @@ const USE_ANNOTATIONS_ADVICE: &str = "use allowlist-source-range, denylist-sourc
 
 /// The restrictions that cannot be enforced, each with its remedy. `is_guarded` means that the Ingress also has an
 /// enforceable one.
-pub(crate) fn unenforceable(annotations: &BTreeMap<String, String>, is_guarded: bool) -> Vec<String> {
+pub(crate) fn unenforceable(annotations: &BTreeMap<String, String>, is_guarded: bool) -> Vec<Fault> {
     let own = |name: &str| {
         let value = annotations.get(&format!("{PREFIX}{name}"));
         value.map(|value| value.trim()).filter(|value| !value.is_empty())
@@ -100,9 +99,14 @@ pub(crate) fn unenforceable(annotations: &BTreeMap<String, String>, is_guarded: 
             _ => None,
         }
     };
-    let all = annotations.iter();
-    all.filter_map(|(name, value)| Some(format!("{name}: {}", reason(name, value.trim())?)))
-        .collect()
+    let fault = |(name, value): (&String, &String)| {
+        let reason = reason(name, value.trim())?;
+        Some(match name.strip_prefix(PREFIX) {
+            Some(key) => Fault::new(PREFIX, key, &reason),
+            None => Fault::new("", name, &reason),
+        })
+    };
+    annotations.iter().filter_map(fault).collect()
 }
 
 fn enables_modsecurity(snippet: &str) -> bool {

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::PREFIX;
 use crate::support::{self, AnnotationSupport};
 use crate::variables::Template;
+use crate::{Fault, PREFIX};
 
 /// Each variable or capture group can copy 64 KiB of every request.
 const MAX_VARIABLES: usize = 64;
@@ -84,7 +84,7 @@ pub struct NginxAnnotations {
     pub buffers_requests: Option<bool>,
     /// Access restrictions that cannot be enforced, each with its annotation and remedy. While there are any, all
     /// requests are rejected.
-    pub unenforceable: Vec<String>,
+    pub unenforceable: Vec<Fault>,
 }
 
 impl NginxAnnotations {
@@ -263,12 +263,13 @@ impl RateLimitSettings {
 #[derive(Debug)]
 pub struct AnnotationFaults {
     pub unsupported: Vec<String>,
-    pub invalid: Vec<String>,
+    pub invalid: Vec<Fault>,
 }
 
 impl AnnotationFaults {
     pub fn into_messages(self) -> Vec<String> {
-        [self.unsupported, self.invalid].concat()
+        let invalid = self.invalid.into_iter().map(|fault| fault.message);
+        self.unsupported.into_iter().chain(invalid).collect()
     }
 }
 
@@ -306,8 +307,8 @@ pub(crate) struct AnnotationParser<'a> {
     own: BTreeMap<&'a str, &'a str>,
     prefix: &'a str,
     namespace: &'a str,
-    pub faults: Vec<String>,
-    pub unenforceable: Vec<String>,
+    pub faults: Vec<Fault>,
+    pub unenforceable: Vec<Fault>,
 }
 
 impl<'a> AnnotationParser<'a> {
@@ -335,8 +336,7 @@ impl<'a> AnnotationParser<'a> {
         let value = self.text(name)?;
         let parsed = parse(&value);
         if parsed.is_none() {
-            self.faults
-                .push(format!("{}{name}: expected {expected}, found {value:?}", self.prefix));
+            self.reject(name, &format!("expected {expected}, found {value:?}"));
         }
         parsed
     }
@@ -363,8 +363,12 @@ impl<'a> AnnotationParser<'a> {
         all.map(str::to_owned).collect()
     }
 
+    pub(crate) fn reject(&mut self, name: &str, reason: &str) {
+        self.faults.push(Fault::new(self.prefix, name, reason));
+    }
+
     fn fail_closed(&mut self, name: &str, reason: &str) {
-        self.unenforceable.push(format!("{}{name}: {reason}", self.prefix));
+        self.unenforceable.push(Fault::new(self.prefix, name, reason));
     }
 
     /// The networks of an access list. An invalid list denies everyone instead of allowing everyone.
@@ -390,9 +394,9 @@ impl<'a> AnnotationParser<'a> {
         let reference = self.text("custom-headers")?;
         let name = self.local_name(&reference);
         if name.is_none() {
-            self.faults.push(format!(
-                "{PREFIX}custom-headers: expected a ConfigMap in the Ingress's own namespace, found {reference:?}; copy it there"
-            ));
+            let reason =
+                format!("expected a ConfigMap in the Ingress's own namespace, found {reference:?}; copy it there");
+            self.reject("custom-headers", &reason);
         }
         name
     }
@@ -401,9 +405,9 @@ impl<'a> AnnotationParser<'a> {
         let [old, new] = ["whitelist-source-range", "allowlist-source-range"];
         match (self.text(old), self.text(new)) {
             (Some(first), Some(second)) if parse_networks(&first) != parse_networks(&second) => {
-                self.faults.push(format!(
-                    "{PREFIX}{new}: expected the same networks as in {old}, which takes precedence; remove one of them"
-                ))
+                let reason =
+                    format!("expected the same networks as in {old}, which takes precedence; remove one of them");
+                self.reject(new, &reason);
             }
             (None, _) if self.own.contains_key(new) => return self.access_list(new, false),
             _ => {}
@@ -487,9 +491,7 @@ impl<'a> AnnotationParser<'a> {
     fn template(&mut self, name: &str) -> Option<String> {
         let text = self.text_with_variables(name)?;
         if let Some(unknown) = Template::parse(&text).unknown() {
-            self.faults.push(format!(
-                "{PREFIX}{name}: expected a supported variable, found {unknown:?}"
-            ));
+            self.reject(name, &format!("expected a supported variable, found {unknown:?}"));
         }
         Some(text)
     }
@@ -498,9 +500,8 @@ impl<'a> AnnotationParser<'a> {
         // A refused target is kept, because it decides which paths return 503.
         let target = self.text("rewrite-target")?;
         if self.text_with_variables("rewrite-target").is_some() && Template::parse(&target).has_variables() {
-            self.faults.push(format!(
-                "{PREFIX}rewrite-target: expected only capture groups such as $1, found {target:?}"
-            ));
+            let reason = format!("expected only capture groups such as $1, found {target:?}");
+            self.reject("rewrite-target", &reason);
         }
         Some(target)
     }
@@ -651,9 +652,10 @@ impl<'a> AnnotationParser<'a> {
             parts.is_none_or(|(_, domain)| domain.starts_with('.') && domain.len() > 1)
         };
         let (valid, invalid): (Vec<String>, Vec<String>) = all.into_iter().partition(is_bounded);
-        self.faults.extend(invalid.iter().take(10).map(|origin| {
-            format!("{PREFIX}cors-allow-origin: expected an origin such as https://*.example.com, found {origin:?}")
-        }));
+        for origin in invalid.iter().take(10) {
+            let reason = format!("expected an origin such as https://*.example.com, found {origin:?}");
+            self.reject("cors-allow-origin", &reason);
+        }
         valid
     }
 

@@ -1,6 +1,6 @@
 //! Predicts how the gateway treats manifests that were written for ingress-nginx.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -8,7 +8,7 @@ use crate::annotations::NginxAnnotations;
 use crate::convert::{annotations, list, paths, text};
 use crate::settings::{self, CONFIG_MAP, ControllerSettings};
 use crate::support::{self, AnnotationSupport};
-use crate::{PREFIX, secret_grant_commands, streams};
+use crate::{Fault, PREFIX, secret_grant_commands, streams};
 
 /// In order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,31 +98,40 @@ pub fn config_map(map: &Value, objects: &[Value]) -> Vec<Finding> {
     } else {
         let settings = ControllerSettings::parse(&data);
         let (defaults, faults) = settings.annotations(&BTreeMap::new(), "");
-        findings.extend(errors(&[faults.invalid, settings.faults].concat(), &defaults));
-        add_support(&mut findings, &data, "", settings::lookup);
+        let invalid = [faults.invalid, settings.faults].concat();
+        findings.extend(errors(&invalid, &defaults));
+        let reported = keys_with_errors(&invalid, &defaults);
+        add_support(&mut findings, &data, "", settings::lookup, &reported);
     }
     findings
 }
 
-fn errors(invalid: &[String], parsed: &NginxAnnotations) -> Vec<Finding> {
+fn errors(invalid: &[Fault], parsed: &NginxAnnotations) -> Vec<Finding> {
     let invalid = invalid.iter().map(|fault| (Verdict::Invalid, fault));
     let all = invalid.chain(parsed.unenforceable.iter().map(|reason| (Verdict::Blocked, reason)));
-    all.map(|(verdict, message)| (verdict, message.trim_start_matches(PREFIX).to_owned()))
+    all.map(|(verdict, fault)| (verdict, fault.message.trim_start_matches(PREFIX).to_owned()))
         .collect()
 }
 
-/// Adds the support level of each key. One with an error is not also listed as supported.
+fn keys_with_errors(invalid: &[Fault], parsed: &NginxAnnotations) -> BTreeSet<String> {
+    let all = invalid.iter().chain(&parsed.unenforceable);
+    all.map(|fault| fault.key.clone()).collect()
+}
+
+/// Adds the support level of each key. One that is already `reported` is not also listed as supported.
 fn add_support(
     findings: &mut Vec<Finding>,
     all: &BTreeMap<String, String>,
     prefix: &str,
     lookup: fn(&str) -> AnnotationSupport,
+    reported: &BTreeSet<String>,
 ) {
     let set = all.iter().filter(|(_, value)| !value.trim().is_empty());
     for name in set.filter_map(|(name, _)| name.strip_prefix(prefix)) {
-        let label = format!("{}: ", name.trim_start_matches("global-"));
+        // An error in `global-auth-url` is reported for the annotation `auth-url`.
+        let is_reported = reported.contains(name.trim_start_matches("global-"));
         let finding = match lookup(name) {
-            AnnotationSupport::Taken if findings.iter().any(|(_, message)| message.contains(&label)) => continue,
+            AnnotationSupport::Taken if is_reported => continue,
             AnnotationSupport::Taken => (Verdict::Supported, name.to_owned()),
             AnnotationSupport::Differs(how) => (Verdict::Differs, format!("{name}: {how}")),
             AnnotationSupport::NotNeeded(why) => (Verdict::NotNeeded, format!("{name}: {why}")),
@@ -156,8 +165,10 @@ pub fn ingress(ingress: &Value, settings: &ControllerSettings, objects: &[Value]
     let own = annotations(ingress);
     let (parsed, faults) = settings.annotations(&own, text(&ingress["metadata"]["namespace"]));
     let mut findings = errors(&faults.invalid, &parsed);
+    let mut reported = keys_with_errors(&faults.invalid, &parsed);
     let map = format!("the ConfigMap kube-system/{CONFIG_MAP}");
     if !parsed.error_statuses.is_empty() && parsed.default_backend.is_none() && settings.error_service.is_none() {
+        reported.insert("custom-http-errors".to_owned());
         findings.push((
             Verdict::Invalid,
             format!("custom-http-errors: expected default-backend, or default-backend-service in {map}"),
@@ -216,9 +227,36 @@ pub fn ingress(ingress: &Value, settings: &ControllerSettings, objects: &[Value]
         ("auth-secret", parsed.basic.map(|basic| basic.secret)),
         ("auth-tls-secret", ca),
     ] {
-        let name = name.filter(|name| is_tls(name) != Some(true));
-        findings.extend(name.map(|name| (Verdict::Requires, format!("{annotation}: {}", grant(&name)))));
+        if let Some(name) = name.filter(|name| is_tls(name) != Some(true)) {
+            reported.insert(annotation.to_owned());
+            findings.push((Verdict::Requires, format!("{annotation}: {}", grant(&name))));
+        }
     }
-    add_support(&mut findings, &own, PREFIX, support::lookup);
+    add_support(&mut findings, &own, PREFIX, support::lookup, &reported);
     findings
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn error_hides_only_its_own_key_from_the_supported_ones() {
+        let annotations = json!({
+            format!("{PREFIX}force-ssl-redirect"): "maybe",
+            format!("{PREFIX}ssl-redirect"): "true",
+        });
+        let object = json!({"metadata": {"annotations": annotations}});
+        let findings = ingress(&object, &ControllerSettings::default(), &[]);
+        let invalid = r#"force-ssl-redirect: expected true or false, found "maybe""#;
+        assert_eq!(
+            findings,
+            [
+                (Verdict::Invalid, invalid.to_owned()),
+                (Verdict::Supported, "ssl-redirect".to_owned())
+            ]
+        );
+    }
 }

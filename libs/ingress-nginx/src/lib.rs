@@ -8,11 +8,14 @@ pub mod annotations;
 pub mod check;
 pub mod convert;
 pub mod destination;
+mod fault;
 pub mod pattern;
 pub mod settings;
 pub mod streams;
 pub mod support;
 pub mod variables;
+
+pub use fault::Fault;
 
 /// The prefix of all ingress-nginx annotations.
 pub const PREFIX: &str = "nginx.ingress.kubernetes.io/";

@@ -8,7 +8,7 @@ use crate::annotations::{
     self, AnnotationFaults, AnnotationParser, EXPECTED_NETWORKS, NginxAnnotations, parse_networks,
 };
 use crate::support::AnnotationSupport::{self, Differs, NotNeeded, Refused, Taken};
-use crate::{PREFIX, access, support};
+use crate::{Fault, PREFIX, access, support};
 
 /// The ConfigMap in `kube-system` that the gateways read.
 pub const CONFIG_MAP: &str = "gateway-nginx";
@@ -51,9 +51,9 @@ pub struct ControllerSettings {
     /// The namespace and name of the Service for `custom-http-errors`.
     pub error_service: Option<(String, String)>,
     /// Invalid values, which are ignored.
-    pub faults: Vec<String>,
+    pub faults: Vec<Fault>,
     /// Access restrictions that cannot be enforced. While there are any, all Ingresses return 503.
-    pub unenforceable: Vec<String>,
+    pub unenforceable: Vec<Fault>,
     blocked: Vec<IpNet>,
     rate_status: Option<u16>,
     concurrency_status: Option<u16>,
@@ -154,7 +154,8 @@ impl ControllerSettings {
         };
         for (key, value) in data.iter().filter(|(key, _)| annotation_for(key).is_none()) {
             if matches!(lookup(key), Refused(_)) && access::setting_restricts(key, value) {
-                settings.unenforceable.push(format!("{key}: this access control is not supported; replace it with allowlist-source-range, block-cidrs or global-auth-url"));
+                let reason = "this access control is not supported; replace it with allowlist-source-range, block-cidrs or global-auth-url";
+                settings.unenforceable.push(Fault::new("", key, reason));
             }
         }
         settings
@@ -182,10 +183,11 @@ impl ControllerSettings {
         parsed.denied.extend(&self.blocked);
         parsed.limits.rate_status = self.rate_status;
         parsed.limits.concurrency_status = self.concurrency_status;
-        let global = self.unenforceable.iter();
-        parsed
-            .unenforceable
-            .extend(global.map(|reason| format!("ConfigMap kube-system/{CONFIG_MAP}: {reason}")));
+        let global = self.unenforceable.iter().map(|fault| Fault {
+            key: fault.key.clone(),
+            message: format!("ConfigMap kube-system/{CONFIG_MAP}: {fault}"),
+        });
+        parsed.unenforceable.extend(global);
         (parsed, faults)
     }
 }
@@ -220,7 +222,8 @@ fn trusted_proxies(parser: &mut AnnotationParser<'_>) -> Vec<IpNet> {
         return Vec::new();
     }
     if parser.text("proxy-real-ip-cidr").is_none() {
-        parser.faults.push("use-forwarded-headers: expected the proxies' networks in proxy-real-ip-cidr, because any client could otherwise choose its address".to_owned());
+        let reason = "expected the proxies' networks in proxy-real-ip-cidr, because any client could otherwise choose its address";
+        parser.reject("use-forwarded-headers", reason);
     }
     parser
         .parsed("proxy-real-ip-cidr", EXPECTED_NETWORKS, parse_networks)
