@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use api::Object as _;
-use api::core::v1::{Namespace, PersistentVolumeClaim};
+use api::core::v1::{ConfigMap, Namespace, PersistentVolumeClaim};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use keelson_api::backup_schedule::{BackupScheduleSpec, PeriodRetention};
@@ -238,8 +238,11 @@ impl Maintenance<'_> {
     /// Deletes the repositories whose claims or namespaces have been gone for the retention period.
     fn remove_abandoned(&self, of_objects: &[RepositoryPath]) -> Result<()> {
         let Some(retention) = self.retention else { return Ok(()) };
-        let stored = block_on(self.api.get_optional(&format!("{CONFIG_MAPS}/{DELETED_CLAIMS}")))??;
-        let stored: BTreeMap<String, String> = serde_json::from_value(stored["data"].clone()).unwrap_or_default();
+        let stored = block_on(
+            self.api
+                .get_object::<ConfigMap>(&format!("{CONFIG_MAPS}/{DELETED_CLAIMS}")),
+        )??;
+        let stored = stored.and_then(|map| map.data).unwrap_or_default();
         let mut in_use = self.claim_uids()?;
         let namespaces = block_on(self.api.list_objects::<Namespace>("/api/v1/namespaces"))??;
         in_use.extend(namespaces.iter().map(|namespace| namespace.uid().to_owned()));
@@ -277,8 +280,8 @@ impl Maintenance<'_> {
 
     /// Of the claims that exist, even without their volumes, and of those whose volumes are retained.
     fn claim_uids(&self) -> Result<BTreeSet<String>> {
-        let claims = block_on(self.api.list("/api/v1/persistentvolumeclaims", ""))??;
-        let of_claims = claims.iter().filter_map(|claim| claim["metadata"]["uid"].as_str());
+        let claims: Vec<PersistentVolumeClaim> = block_on(self.api.list_objects("/api/v1/persistentvolumeclaims"))??;
+        let of_claims = claims.iter().filter_map(|claim| claim.metadata.uid.as_deref());
         let of_volumes = self.volumes.iter().map(|volume| volume.repository.uid.as_str());
         Ok(of_claims.chain(of_volumes).map(String::from).collect())
     }

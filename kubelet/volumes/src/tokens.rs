@@ -157,10 +157,22 @@ pub fn account_name(pod: &Pod) -> &str {
 }
 
 fn bound_account_uid(token: &str) -> Option<String> {
+    #[derive(serde::Deserialize)]
+    struct Claims {
+        #[serde(rename = "kubernetes.io")]
+        binding: Binding,
+    }
+    #[derive(serde::Deserialize)]
+    struct Binding {
+        serviceaccount: Account,
+    }
+    #[derive(serde::Deserialize)]
+    struct Account {
+        uid: String,
+    }
     let payload = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-    let claims: serde_json::Value = serde_json::from_slice(&payload).ok()?;
-    let uid = claims["kubernetes.io"]["serviceaccount"]["uid"].as_str()?;
-    Some(uid.to_owned())
+    let claims: Claims = serde_json::from_slice(&payload).ok()?;
+    Some(claims.binding.serviceaccount.uid)
 }
 
 /// A token's lifetime by its expiry and the local clock. It may be shorter than requested; if it is longer, the clock

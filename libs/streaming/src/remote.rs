@@ -285,10 +285,15 @@ async fn write_outputs(
 
 /// The status in protocols before version 4: nothing for success, and the message for a failure.
 fn plain_status(status: &[u8]) -> Bytes {
-    let status: serde_json::Value = serde_json::from_slice(status).unwrap_or_default();
-    match status["status"].as_str() {
+    #[derive(Default, Deserialize)]
+    struct Outcome {
+        status: Option<String>,
+        message: Option<String>,
+    }
+    let outcome: Outcome = serde_json::from_slice(status).unwrap_or_default();
+    match outcome.status.as_deref() {
         Some("Success") => Bytes::new(),
-        _ => Bytes::copy_from_slice(status["message"].as_str().unwrap_or("command failed").as_bytes()),
+        _ => Bytes::copy_from_slice(outcome.message.as_deref().unwrap_or("command failed").as_bytes()),
     }
 }
 

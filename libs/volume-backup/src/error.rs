@@ -77,9 +77,14 @@ pub(crate) fn summary(stderr: &str) -> String {
 
 /// With `--json`, newer versions print their errors as objects.
 fn plain_message(line: &str) -> String {
-    let object: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
-    let message = object["message"].as_str().or(object["error"]["message"].as_str());
-    message.unwrap_or(line).trim().to_owned()
+    #[derive(Default, serde::Deserialize)]
+    struct Line {
+        message: Option<String>,
+        error: Option<Box<Line>>,
+    }
+    let object: Line = serde_json::from_str(line).unwrap_or_default();
+    let message = object.message.or(object.error.and_then(|error| error.message));
+    message.as_deref().unwrap_or(line).trim().to_owned()
 }
 
 /// Messages contain file names that a tenant chose.

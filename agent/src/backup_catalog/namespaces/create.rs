@@ -6,7 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 use api::meta::OwnerReference;
 use hyper::Method;
 use jiff::Timestamp;
-use keelson_host::cluster::api::{ApiClient, JSON, is_already_exists, is_not_found, percent_encode, status_code};
+use keelson_host::cluster::api::{
+    ApiClient, JSON, invalid_fields, is_already_exists, is_not_found, percent_encode, status_code,
+};
 use serde_json::{Value, json};
 
 use super::discovery::Discovery;
@@ -132,7 +134,6 @@ impl Pass<'_> {
                 return Ok(Outcome::Absent);
             }
             let mut created = post(api, &collection, &object).await;
-            let is_about_port = |error: &anyhow::Error| error.to_string().to_lowercase().contains("nodeport");
             let is_port_refused = header.group_kind() == ("", "Service") && created.as_ref().is_err_and(is_about_port);
             if is_port_refused && prepare::remove_node_ports(&mut object) {
                 created = post(api, &collection, &object).await;
@@ -173,6 +174,12 @@ fn objection(header: &Header, target: &Target<'_>, creates_namespace: bool) -> O
     (is_foreign && header.group_kind() == (RBAC, "RoleBinding")).then_some(
         "it would grant access to another namespace that already existed; create it yourself if you want that",
     )
+}
+
+/// The API server names the field of a node port that is taken or out of range.
+fn is_about_port(error: &anyhow::Error) -> bool {
+    let is_port = |field: &String| field.ends_with("].nodePort") || field == "spec.healthCheckNodePort";
+    invalid_fields(error).iter().any(is_port)
 }
 
 async fn post(api: &ApiClient, collection: &str, object: &Value) -> Result<Value> {

@@ -1,10 +1,13 @@
 //! The copies of the CAs and of tokens in API objects.
 
 use anyhow::{Context, Result, ensure};
+use api::Object as _;
+use api::core::v1::{ConfigMap, Secret};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use keelson_host::cluster::api::{self, ApiClient};
+use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::ca_rotation;
+use keelson_host::cluster::typed::config_map_value;
 use keelson_host::pki::rotation::CaRotation;
 use serde_json::{Value, json};
 
@@ -22,14 +25,8 @@ pub(super) async fn check_ca_bundle(api: &ApiClient, change: &CaRotation) -> Res
         ca_rotation::published_ca_bundle(api).await? == *wanted,
         "kube-controller-manager has not published the new CA bundle yet"
     );
-    let info = match api.get(CLUSTER_INFO_PATH).await {
-        Err(error) if api::is_not_found(&error) => return Ok(()),
-        info => info?,
-    };
-    match info["data"]["kubeconfig"]
-        .as_str()
-        .and_then(|text| replace_ca_data(text, wanted))
-    {
+    let info: ConfigMap = api.get_object(CLUSTER_INFO_PATH).await?.unwrap_or_default();
+    match config_map_value(&info, "kubeconfig").and_then(|text| replace_ca_data(text, wanted)) {
         Some(text) => api
             .patch(CLUSTER_INFO_PATH, &json!({ "data": { "kubeconfig": text } }))
             .await
@@ -54,11 +51,9 @@ fn replace_ca_data(kubeconfig: &str, authority: &str) -> Option<String> {
 /// Has the token of every service account token Secret reissued, and returns a notice for each.
 pub(super) async fn reissue_tokens(api: &ApiClient) -> Result<Vec<String>> {
     let mut notices = Vec::new();
-    let secrets = api.get(TOKEN_SECRETS_PATH).await?;
-    for secret in secrets["items"].as_array().into_iter().flatten() {
-        let name = |field: &str| secret["metadata"][field].as_str().unwrap_or_default();
-        let namespace = name("namespace");
-        let name = name("name");
+    for secret in api.list_objects::<Secret>(TOKEN_SECRETS_PATH).await? {
+        let namespace = secret.namespace();
+        let name = secret.name();
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
         api.patch(&path, &json!({ "data": { "token": Value::Null } })).await?;
         notices.push(format!(

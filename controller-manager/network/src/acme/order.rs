@@ -140,14 +140,23 @@ pub(crate) async fn fetch_renewal_info(
     about: &CertificateId,
     now: Timestamp,
 ) -> Result<RenewalInfoResponse, String> {
-    let read = |body: &[u8]| serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Directory {
+        renewal_info: String,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Suggestion {
+        suggested_window: super::plan::RenewalWindow,
+    }
     let mut response = http.get(server).await?;
     // A rejected directory request may carry `Retry-After` too.
-    if let Some(url) = read(response.body())["renewalInfo"].as_str() {
+    if let Ok(Directory { renewal_info: url }) = serde_json::from_slice(response.body()) {
         let url = format!("{}/{}", url.trim_end_matches('/'), identifier(about));
         response = http.get(&url).await?;
     }
-    let window = serde_json::from_value(read(response.body())["suggestedWindow"].clone());
+    let window = serde_json::from_slice::<Suggestion>(response.body()).map(|body| body.suggested_window);
     Ok(RenewalInfoResponse {
         window: window.ok().filter(|_| response.status().is_success()),
         pause: retry_after(&response, now),

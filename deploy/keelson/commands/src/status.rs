@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use api::Object;
 use api::coordination::v1::Lease;
-use api::core::v1::Node;
+use api::core::v1::{Namespace, Node};
 use diagnosis::{Check, Health, Problem, Report, Scope};
 use jiff::Timestamp;
 use keelson_api::names::ENFORCE_DRA_AUTHORIZATION;
@@ -353,17 +353,18 @@ async fn report_unfinished_work(nodes: &NodeList) -> Result<usize> {
 
 /// Reminds the administrator of an upgraded cluster of a check that new clusters enforce.
 async fn report_dra_authorization(nodes: &NodeList) {
-    let namespace = async { nodes.api()?.get("/api/v1/namespaces/kube-system").await };
-    let Ok(namespace) = namespace.await else {
+    let namespace = async {
+        nodes
+            .api()?
+            .get_object::<Namespace>("/api/v1/namespaces/kube-system")
+            .await
+    };
+    let Ok(Some(namespace)) = namespace.await else {
         return;
     };
     let flags = daemon::text::read(&Path::new(CONFIG_DIR).join("kube-apiserver.env")).unwrap_or_default();
     let is_gate_named = flags.contains("DRAResourceClaimGranularStatusAuthorization=");
-    if !is_gate_named
-        && namespace["metadata"]["annotations"]
-            .get(ENFORCE_DRA_AUTHORIZATION)
-            .is_none()
-    {
+    if !is_gate_named && !namespace.annotations().contains_key(ENFORCE_DRA_AUTHORIZATION) {
         let warning = format!(
             "unauthorized changes to the status of ResourceClaims only get a warning; update the roles of any DRA drivers, then run `kubectl annotate namespace kube-system {ENFORCE_DRA_AUTHORIZATION}=true`"
         );

@@ -8,7 +8,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use diagnosis::Json;
+use api::Object as _;
+use api::authentication::v1::TokenRequest;
+use api::core::v1::{Namespace, ServiceAccount};
+use api::rbac::v1::ClusterRole;
 use hyper::http::uri::Authority;
 use jiff::Timestamp;
 use keelson_host::cluster::api::{ApiClient, is_already_exists, percent_encode};
@@ -17,6 +20,7 @@ use keelson_host::cluster::config_store::StoredConfig;
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::pki;
 use keelson_host::system::{block_on, output, report};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 const NAMESPACE: &str = "keelson-users";
@@ -134,6 +138,7 @@ async fn add(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
     let role = api
         .get(&format!("{RBAC}/clusterroles/{}", percent_encode(role)))
         .await?;
+    let role = ClusterRole::from_value(role)?;
     api.upsert("/api/v1/namespaces", NAMESPACE, json!({})).await?;
     let account =
         json!({"metadata": {"name": name, "labels": {USER_LABEL: name}}, "automountServiceAccountToken": false});
@@ -164,7 +169,7 @@ async fn add(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
     Ok(())
 }
 
-fn can_run_pods(role: &Value) -> bool {
+fn can_run_pods(role: &ClusterRole) -> bool {
     const WORKLOADS: [&str; 9] = [
         "*",
         "cronjobs",
@@ -176,9 +181,10 @@ fn can_run_pods(role: &Value) -> bool {
         "replicationcontrollers",
         "statefulsets",
     ];
-    let has_any = |list: &Value, wanted: &[&str]| list.items().iter().any(|item| wanted.contains(&item.text()));
-    role["rules"].items().iter().any(|rule| {
-        has_any(&rule["verbs"], &["*", "create", "patch", "update"]) && has_any(&rule["resources"], &WORKLOADS)
+    let has_any = |list: &[String], wanted: &[&str]| list.iter().any(|item| wanted.contains(&item.as_str()));
+    role.rules.iter().flatten().any(|rule| {
+        let resources = rule.resources.as_deref().unwrap_or_default();
+        has_any(&rule.verbs, &["*", "create", "patch", "update"]) && has_any(resources, &WORKLOADS)
     })
 }
 
@@ -188,8 +194,8 @@ async fn warn_of_pod_security(api: &ApiClient, arguments: &AddArguments) {
     let is_hardened = stored.is_some_and(|stored| stored.current.config.is_hardened());
     for namespace in BTreeSet::from_iter(&arguments.namespace) {
         let path = format!("/api/v1/namespaces/{}", percent_encode(namespace));
-        let object = api.get(&path).await.unwrap_or_default();
-        let level = object["metadata"]["labels"][ENFORCE_LABEL].as_str();
+        let object: Namespace = api.get_object(&path).await.ok().flatten().unwrap_or_default();
+        let level = object.labels().get(ENFORCE_LABEL).map(String::as_str);
         if let Some(warning) = pod_security_warning(&arguments.name, namespace, level, is_hardened) {
             output::line(format_args!("warning: {warning}"));
         }
@@ -234,11 +240,13 @@ async fn grant_role(api: &ApiClient, arguments: &AddArguments) -> Result<()> {
 async fn issue_kubeconfig(api: &ApiClient, arguments: &AddArguments) -> Result<(Value, String)> {
     let account = format!("{ACCOUNTS}/{}", arguments.name);
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": arguments.ttl.as_secs()}});
-    let status = api.create(&format!("{account}/token"), &request).await?["status"].take();
-    let (token, expiry) = status["token"]
-        .as_str()
-        .zip(status["expirationTimestamp"].as_str())
+    let issued = api.create(&format!("{account}/token"), &request).await?;
+    let status = TokenRequest::from_value(issued)?.status.unwrap_or_default();
+    let (token, expiry) = status
+        .token
+        .zip(status.expiration_timestamp)
         .context("the API server issued no token")?;
+    let expiry = expiry.0.to_string();
     api.patch(
         &account,
         &json!({"metadata": {"annotations": {EXPIRY_ANNOTATION: expiry}}}),
@@ -250,11 +258,11 @@ async fn issue_kubeconfig(api: &ApiClient, arguments: &AddArguments) -> Result<(
         .map_or(api.servers().to_vec(), |server| vec![server.to_string()]);
     let servers = Vec::from_iter(servers.iter().map(|server| format!("https://{server}")));
     let authority = ca_rotation::published_ca_bundle(api).await?;
-    let mut kubeconfig = pki::kubeconfig::with_token("keelson", &servers, &arguments.name, &authority, token);
+    let mut kubeconfig = pki::kubeconfig::with_token("keelson", &servers, &arguments.name, &authority, &token);
     if let Some(namespace) = arguments.namespace.first() {
         kubeconfig["contexts"][0]["context"]["namespace"] = json!(namespace);
     }
-    Ok((kubeconfig, expiry.to_owned()))
+    Ok((kubeconfig, expiry))
 }
 
 /// Returns whether the user existed. The account goes first, because that alone ends all access.
@@ -267,7 +275,7 @@ async fn delete(api: &ApiClient, name: &str) -> Result<bool> {
 
 async fn delete_bindings(api: &ApiClient, name: &str) -> Result<()> {
     for binding in bindings(api, &format!("{USER_LABEL}={name}")).await? {
-        let collection = bindings_path(binding["metadata"]["namespace"].as_str());
+        let collection = bindings_path(binding.metadata.namespace.as_deref());
         api.delete(&format!("{collection}/keelson:user:{name}")).await?;
     }
     Ok(())
@@ -285,9 +293,9 @@ async fn warn_of_other_bindings(api: &ApiClient, name: &str) -> Result<()> {
 async fn list(api: &ApiClient) -> Result<()> {
     let bindings = bindings(api, "").await?;
     output::line(format_args!("{:<20} {:<22} ROLES", "NAME", "EXPIRES"));
-    for account in api.list(ACCOUNTS, USER_LABEL).await? {
-        let name = account["metadata"]["name"].as_str().unwrap_or_default();
-        let expiry = account["metadata"]["annotations"][EXPIRY_ANNOTATION].as_str();
+    for account in api.list_labeled::<ServiceAccount>(ACCOUNTS, USER_LABEL).await? {
+        let name = account.name();
+        let expiry = account.annotations().get(EXPIRY_ANNOTATION);
         let roles = roles_of(name, &bindings);
         report::push("users", json!({"name": name, "expires": expiry, "roles": roles}));
         let expiry = match expiry.and_then(|text| text.parse::<Timestamp>().ok()) {
@@ -307,26 +315,41 @@ fn bindings_path(namespace: Option<&str>) -> String {
     }
 }
 
-async fn bindings(api: &ApiClient, selector: &str) -> Result<Vec<Value>> {
-    let mut all = api.list(&bindings_path(None), selector).await?;
-    all.extend(api.list(&format!("{RBAC}/rolebindings"), selector).await?);
-    Ok(all)
+/// A RoleBinding or a ClusterRoleBinding, for which the crate `api` has no decoders.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Binding {
+    metadata: Reference,
+    role_ref: Reference,
+    subjects: Option<Vec<Reference>>,
 }
 
-fn roles_of(name: &str, bindings: &[Value]) -> Vec<String> {
+#[derive(Deserialize)]
+struct Reference {
+    #[serde(default)]
+    name: String,
+    namespace: Option<String>,
+}
+
+async fn bindings(api: &ApiClient, selector: &str) -> Result<Vec<Binding>> {
+    let mut all = api.list(&bindings_path(None), selector).await?;
+    all.extend(api.list(&format!("{RBAC}/rolebindings"), selector).await?);
+    serde_json::from_value(Value::Array(all)).context("cannot read the role bindings")
+}
+
+fn roles_of(name: &str, bindings: &[Binding]) -> Vec<String> {
     let username = format!("system:serviceaccount:{NAMESPACE}:{name}");
-    let is_user =
-        |subject: &Value| subject["name"] == username || (subject["namespace"] == NAMESPACE && subject["name"] == name);
-    let describe = |binding: &Value| {
-        let role = binding["roleRef"]["name"].as_str().unwrap_or_default().escape_debug();
-        format!(
-            "{role} in {}",
-            binding["metadata"]["namespace"].as_str().unwrap_or("the cluster")
-        )
+    let is_user = |subject: &Reference| {
+        subject.name == username || (subject.namespace.as_deref() == Some(NAMESPACE) && subject.name == name)
+    };
+    let describe = |binding: &Binding| {
+        let role = binding.role_ref.name.escape_debug();
+        let scope = binding.metadata.namespace.as_deref().unwrap_or("the cluster");
+        format!("{role} in {scope}")
     };
     bindings
         .iter()
-        .filter(|binding| binding["subjects"].as_array().into_iter().flatten().any(is_user))
+        .filter(|binding| binding.subjects.iter().flatten().any(is_user))
         .map(describe)
         .collect()
 }
@@ -368,6 +391,7 @@ mod tests {
             ("create", "configmaps", false),
         ] {
             let role = json!({"rules": [{"verbs": [verb], "resources": [resource]}]});
+            let role = ClusterRole::from_value(role).unwrap();
             assert_eq!(can_run_pods(&role), expected, "{verb} {resource}");
         }
     }

@@ -197,8 +197,13 @@ impl CriClient {
 
     /// This is the default of containerd 1.7.
     pub async fn has_cdi_disabled(&self) -> bool {
+        #[derive(serde::Deserialize)]
+        struct RuntimeConfig {
+            #[serde(rename = "enableCDI")]
+            enable_cdi: bool,
+        }
         let config = self.verbose_status("config").await.unwrap_or_default();
-        serde_json::from_str::<serde_json::Value>(&config).is_ok_and(|config| config["enableCDI"] == false)
+        serde_json::from_str::<RuntimeConfig>(&config).is_ok_and(|config| !config.enable_cdi)
     }
 
     /// Returns the sandbox ID.

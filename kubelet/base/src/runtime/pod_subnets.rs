@@ -7,7 +7,7 @@
 use super::CriClient;
 use ipnet::IpNet;
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde::Deserialize;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -58,18 +58,60 @@ impl PodSubnets {
     }
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct CniStatus {
+    networks: Vec<Network>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Network {
+    #[serde(rename = "IFName")]
+    interface: String,
+    config: Option<NetworkConfig>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkConfig {
+    /// A [`PluginList`] as JSON.
+    source: String,
+}
+
+#[derive(Deserialize)]
+struct PluginList {
+    name: String,
+    plugins: Vec<Plugin>,
+}
+
+#[derive(Deserialize)]
+struct Plugin {
+    ipam: Option<Ipam>,
+}
+
+#[derive(Deserialize)]
+struct Ipam {
+    /// One list for each IP family.
+    #[serde(default)]
+    ranges: Vec<Vec<Range>>,
+}
+
+#[derive(Deserialize)]
+struct Range {
+    subnet: IpNet,
+}
+
 /// Reads the CNI configuration in containerd's verbose status.
 fn parse(config: &str) -> Option<Vec<IpNet>> {
-    let config: Value = serde_json::from_str(config).ok()?;
-    let networks = config["Networks"].as_array()?;
-    let network = networks.iter().find(|network| network["IFName"] == "eth0")?;
-    let list: Value = serde_json::from_str(network["Config"]["Source"].as_str()?).ok()?;
-    if list["name"] != NETWORK_NAME {
+    let status: CniStatus = serde_json::from_str(config).ok()?;
+    let network = status.networks.iter().find(|network| network.interface == "eth0")?;
+    let list: PluginList = serde_json::from_str(&network.config.as_ref()?.source).ok()?;
+    if list.name != NETWORK_NAME {
         return None;
     }
-    let families = list["plugins"][0]["ipam"]["ranges"].as_array()?;
-    let ranges = families.iter().filter_map(Value::as_array).flatten();
-    ranges.map(|range| range["subnet"].as_str()?.parse().ok()).collect()
+    let ranges = list.plugins.first()?.ipam.as_ref()?.ranges.iter().flatten();
+    Some(ranges.map(|range| range.subnet).collect())
 }
 
 fn is_outside(subnets: &[IpNet], ips: &[String]) -> bool {

@@ -142,9 +142,13 @@ impl CriClient {
 
     /// The name of the snapshot of an image's top layer.
     async fn chain_id(&self, image: &str) -> anyhow::Result<String> {
+        #[derive(serde::Deserialize)]
+        struct ImageInfo {
+            #[serde(rename = "chainID")]
+            chain_id: String,
+        }
         let info = self.image_info(image).await?;
-        let info: serde_json::Value = serde_json::from_str(&info).unwrap_or_default();
-        let id = info["chainID"].as_str().map(str::to_owned);
+        let id = serde_json::from_str::<ImageInfo>(&info).ok().map(|info| info.chain_id);
         id.with_context(|| format!("containerd reports no layers for image {image}"))
     }
 

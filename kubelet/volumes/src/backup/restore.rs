@@ -184,10 +184,14 @@ impl Download<'_> {
     }
 
     fn size_with_holes(&self) -> anyhow::Result<u64> {
+        #[derive(serde::Deserialize)]
+        struct Stats {
+            total_size: u64,
+        }
         let arguments = ["stats", "--no-lock", "--json", &self.request.snapshot];
         let output = self.restic.output(&arguments, TRANSFER_STALL_LIMIT)?;
-        let stats: serde_json::Value = serde_json::from_slice(&output).unwrap_or_default();
-        stats["total_size"].as_u64().context("restic reported no size")
+        let stats: Stats = serde_json::from_slice(&output).context("restic reported no size")?;
+        Ok(stats.total_size)
     }
 
     fn check_space(&self, bytes: u64) -> anyhow::Result<()> {

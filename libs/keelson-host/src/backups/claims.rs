@@ -40,9 +40,9 @@ impl ClaimName {
         format!("/api/v1/namespaces/{}/persistentvolumeclaims", self.namespace)
     }
 
-    /// Null if the claim does not exist.
-    pub async fn get(&self, api: &ApiClient) -> Result<Value> {
-        api.get_optional(&format!("{}/{}", self.collection(), self.name)).await
+    /// `None` if the claim does not exist.
+    pub async fn get(&self, api: &ApiClient) -> Result<Option<PersistentVolumeClaim>> {
+        api.get_object(&format!("{}/{}", self.collection(), self.name)).await
     }
 
     /// The pods that use the claim and have not terminated.
@@ -93,8 +93,7 @@ impl LocalVolume {
 
     pub async fn of_claim(api: &ApiClient, name: &ClaimName) -> Result<Self> {
         let claim = name.get(api).await?;
-        ensure!(!claim.is_null(), "the PersistentVolumeClaim {name} does not exist");
-        let claim = PersistentVolumeClaim::from_value(claim)?;
+        let claim = claim.with_context(|| format!("the PersistentVolumeClaim {name} does not exist"))?;
         let volume_name = claim
             .spec
             .as_ref()

@@ -17,6 +17,7 @@ use rustls::CertificateError::{
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::reloading::{ConfigSource, ReloadingTransport};
@@ -56,6 +57,15 @@ pub(crate) struct ApiStatusError {
     pub body: Vec<u8>,
 }
 
+/// The texts of a `Status`, which may also report success.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct StatusTexts {
+    pub status: String,
+    pub reason: String,
+    pub message: Option<String>,
+}
+
 /// The body is longer than [`ApiClient::limits`] allows.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read the response: length limit exceeded")]
@@ -78,6 +88,16 @@ pub fn advise_if_unreachable(error: anyhow::Error) -> anyhow::Error {
 pub fn is_already_exists(error: &anyhow::Error) -> bool {
     let response = error.downcast_ref::<ApiStatusError>();
     response.is_some_and(|response| response.reason == "AlreadyExists")
+}
+
+/// The fields for which the API server rejected an object, such as `spec.ports[0].nodePort`.
+pub fn invalid_fields(error: &anyhow::Error) -> Vec<String> {
+    let status = error
+        .downcast_ref::<ApiStatusError>()
+        .and_then(|response| serde_json::from_slice::<Value>(&response.body).ok())
+        .and_then(|body| api::Error::from_value(&body).ok());
+    let causes = status.iter().flat_map(api::Error::causes);
+    causes.filter_map(|cause| cause.field.clone()).collect()
 }
 
 /// The HTTP status of an error, if there was a response.
@@ -489,11 +509,10 @@ fn certificate_advice(error: &anyhow::Error) -> &'static str {
 
 /// Uses the message of a `Status` response, or else the body.
 fn status_error(code: u16, body: &[u8]) -> ApiStatusError {
-    let status: Value = serde_json::from_slice(body).unwrap_or_default();
-    let message = status["message"].as_str().map(str::to_owned);
+    let StatusTexts { reason, message, .. } = serde_json::from_slice(body).unwrap_or_default();
     ApiStatusError {
         code,
-        reason: status["reason"].as_str().unwrap_or_default().to_owned(),
+        reason,
         body: body.to_vec(),
         message: message.unwrap_or_else(|| format!("{code}: {}", String::from_utf8_lossy(body).trim())),
     }
@@ -502,6 +521,17 @@ fn status_error(code: u16, body: &[u8]) -> ApiStatusError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn invalid_fields_come_from_the_causes_and_not_from_the_message() {
+        let field = "spec.ports[0].nodePort";
+        let fault = api::FieldError::required(field, "");
+        let invalid = api::Error::invalid(&api::GroupKind::new("", "Service"), "web", vec![fault]);
+        for (status, expected) in [(invalid, vec![field]), (api::Error::bad_request(field), vec![])] {
+            let error = status_error(status.code, status.to_value().to_string().as_bytes());
+            assert_eq!(invalid_fields(&error.into()), expected);
+        }
+    }
 
     #[tokio::test]
     async fn restart_is_awaited_only_on_request_and_only_if_nothing_was_sent() {

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use api::Object;
 use api::core::v1::{ConfigMap, Node, Service};
+use api::storage::v1::StorageClass;
 use keelson_api::names::SERVICE_PROXY_ANNOTATION;
 use serde_json::{Map, json};
 
@@ -87,16 +88,19 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
     }
     let (was, is) = (&old.components, &new.components);
     if was.default_storage_class && !is.default_storage_class {
-        remove_class(api, "storage.k8s.io/v1/storageclasses/standard", "storage-class").await?;
+        let path = "/apis/storage.k8s.io/v1/storageclasses/standard";
+        let class = api.get_object::<StorageClass>(path).await?;
+        if class.is_some_and(|class| class.provisioner.starts_with("keelson.dev/")) {
+            api.delete(path).await?;
+        }
+        forget_class(api, "storage-class").await?;
     }
     if was.gateway && !is.gateway {
-        remove_class(api, "networking.k8s.io/v1/ingressclasses/keelson", "ingress-class").await?;
-        remove_class(
-            api,
-            "gateway.networking.k8s.io/v1/gatewayclasses/keelson",
-            "gateway-class",
-        )
-        .await?;
+        api.delete("/apis/networking.k8s.io/v1/ingressclasses/keelson").await?;
+        forget_class(api, "ingress-class").await?;
+        api.delete("/apis/gateway.networking.k8s.io/v1/gatewayclasses/keelson")
+            .await?;
+        forget_class(api, "gateway-class").await?;
     }
     if !was.service_proxy || !is.service_proxy {
         // Tells kube-controller-manager that kube-proxy's limits do not apply. A flag would break a rollback.
@@ -110,16 +114,8 @@ pub async fn update(api: &ApiClient, old: &ClusterConfig, new: &ClusterConfig) -
     Ok(())
 }
 
-/// Also removes the API server's record of having created the class, so that it can be turned on again.
-async fn remove_class(api: &ApiClient, path: &str, mark: &str) -> Result<()> {
-    let path = format!("/apis/{path}");
-    let class = api.get_optional(&path).await?;
-    if class["provisioner"]
-        .as_str()
-        .is_none_or(|provisioner| provisioner.starts_with("keelson.dev/"))
-    {
-        api.delete(&path).await?;
-    }
+/// Removes the API server's record of having created a class, so that it can be turned on again.
+async fn forget_class(api: &ApiClient, mark: &str) -> Result<()> {
     let patch = json!({"metadata": {"annotations": {format!("keelson.dev/{mark}"): null}}});
     api.patch(KUBE_SYSTEM_PATCH, &patch).await.map(drop)
 }

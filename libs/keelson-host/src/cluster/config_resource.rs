@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use api::core::v1::Secret;
 use api::meta::ObjectMeta;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use client::{CustomObject, TypedObject};
@@ -15,6 +16,7 @@ use serde_json::json;
 use super::api::{ApiClient, percent_encode};
 use super::config_store::{SECRET, SECRETS, digest, random_hex};
 use super::custom;
+use super::typed::secret_value;
 use crate::config::ClusterConfig;
 use crate::config::resource::{self, SecretValues};
 
@@ -80,11 +82,8 @@ pub async fn write(
 /// `None` if the Secret or its key is missing, or the value is no text.
 pub async fn read_value(api: &ApiClient, reference: &SecretKeyRef) -> Result<Option<String>> {
     let path = format!("{SECRETS}/{}", percent_encode(&reference.name));
-    let secret = api.get_optional(&path).await?;
-    let bytes = secret["data"][&reference.key]
-        .as_str()
-        .map(|text| BASE64_STANDARD.decode(text));
-    Ok(bytes.transpose()?.and_then(|bytes| String::from_utf8(bytes).ok()))
+    let secret: Secret = api.get_object(&path).await?.unwrap_or_default();
+    Ok(secret_value(&secret, &reference.key).and_then(|bytes| String::from_utf8(bytes.to_vec()).ok()))
 }
 
 /// Stores values of at most [`MAX_VALUE_BYTES`] in as few Secrets as hold them.
@@ -133,8 +132,7 @@ fn transfer_prefix() -> String {
 /// Deletes the Secrets of [`store_values`] that `is_due` selects, and returns the names of the others.
 pub async fn delete_values(api: &ApiClient, is_due: impl Fn(&ObjectMeta) -> bool) -> Result<Vec<String>> {
     let mut kept = Vec::new();
-    for mut secret in api.list(SECRETS, TRANSFER_LABEL).await? {
-        let metadata: ObjectMeta = serde_json::from_value(secret["metadata"].take())?;
+    for Secret { metadata, .. } in api.list_labeled::<Secret>(SECRETS, TRANSFER_LABEL).await? {
         let name = metadata.name.clone().unwrap_or_default();
         if is_due(&metadata) {
             api.delete(&format!("{SECRETS}/{name}")).await?;

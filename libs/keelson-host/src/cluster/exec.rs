@@ -6,13 +6,12 @@ use anyhow::{Context, Result, bail, ensure};
 use futures_util::StreamExt;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use serde_json::Value;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
-use super::api::{ApiClient, Body, percent_encode};
+use super::api::{ApiClient, Body, StatusTexts, percent_encode};
 
 const STDOUT_CHANNEL: u8 = 1;
 const STDERR_CHANNEL: u8 = 2;
@@ -54,13 +53,13 @@ async fn stream(api: &ApiClient, pod_path: &str, command: &[String]) -> Result<V
             Some((&STDOUT_CHANNEL, data)) => stdout.extend(data),
             Some((&STDERR_CHANNEL, data)) => stderr.extend(data),
             Some((&STATUS_CHANNEL, data)) if !data.is_empty() => {
-                let status: Value = serde_json::from_slice(data)?;
+                let status: StatusTexts = serde_json::from_slice(data)?;
                 let cause = format!(
                     "{} {}",
-                    status["message"].as_str().unwrap_or_default(),
+                    status.message.unwrap_or_default(),
                     String::from_utf8_lossy(&stderr)
                 );
-                ensure!(status["status"] == "Success", "{}", cause.trim());
+                ensure!(status.status == "Success", "{}", cause.trim());
                 return Ok(stdout);
             }
             _ => {}

@@ -52,11 +52,9 @@ impl KubeconfigFlags {
         // The current context may be any cluster.
         let api = self.client()?;
         let server = api.servers().first().cloned().unwrap_or_default();
-        let version = block_on(api.get("/version"))??;
+        let version = block_on(api.git_version())??;
         ensure!(
-            version["gitVersion"]
-                .as_str()
-                .is_some_and(|version| version.contains("+keelson")),
+            version.contains("+keelson"),
             "{server} is not a Keelson cluster; choose another with --context or --kubeconfig"
         );
         if std::io::stderr().is_terminal() {

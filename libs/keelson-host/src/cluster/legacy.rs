@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use api::Object;
-use api::core::v1::Node;
+use api::core::v1::{ConfigMap, Node};
 use keelson_api::names::NODE_REPORT_ANNOTATION;
 use keelson_api::node_agent::NodeConfiguration;
 use keelson_api::node_operation::Baseline;
 use serde::{Deserialize, Serialize};
 
 use super::api::ApiClient;
+use super::typed::config_map_value;
 
 const REBOOT_RUN_PATH: &str = "/api/v1/namespaces/kube-system/configmaps/keelson-reboot";
 
@@ -87,7 +88,8 @@ pub async fn rebooted_nodes(api: &ApiClient) -> Result<BTreeSet<String>> {
     struct Run {
         done: BTreeSet<String>,
     }
-    match api.get_optional(REBOOT_RUN_PATH).await?["data"]["run"].as_str() {
+    let map: ConfigMap = api.get_object(REBOOT_RUN_PATH).await?.unwrap_or_default();
+    match config_map_value(&map, "run") {
         Some(run) => Ok(serde_json::from_str::<Run>(run)?.done),
         None => Ok(BTreeSet::new()),
     }

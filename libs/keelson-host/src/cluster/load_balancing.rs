@@ -3,9 +3,11 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
+use api::core::v1::ConfigMap;
 use serde_json::json;
 
-use super::api::{self, ApiClient};
+use super::api::{ApiClient, status_code};
+use super::typed::config_map_value;
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
 const CONFIG_MAP_NAME: &str = "load-balancing";
@@ -22,12 +24,13 @@ pub async fn set(api: &ApiClient, key: &str, addresses: &str) -> Result<()> {
 
 /// The API's virtual IP, if any.
 pub(crate) async fn api_address(api: &ApiClient) -> Result<Option<IpAddr>> {
-    match api.get(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}")).await {
-        Ok(settings) => Ok(settings["data"][API_KEY]
-            .as_str()
-            .and_then(|text| text.trim().parse().ok())),
+    match api
+        .get_object::<ConfigMap>(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}"))
+        .await
+    {
+        Ok(settings) => Ok(settings.and_then(|map| config_map_value(&map, API_KEY)?.trim().parse().ok())),
         // Older API servers do not let joining nodes read it.
-        Err(error) if matches!(api::status_code(&error), Some(403 | 404)) => Ok(None),
+        Err(error) if status_code(&error) == Some(403) => Ok(None),
         Err(error) => Err(error),
     }
 }

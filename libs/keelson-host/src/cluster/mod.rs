@@ -29,7 +29,7 @@ pub(crate) mod sealed;
 pub mod token;
 pub mod token_secrets;
 mod transport;
-mod typed;
+pub mod typed;
 pub mod upgrade_order;
 pub mod volume_backups;
 pub mod workloads;

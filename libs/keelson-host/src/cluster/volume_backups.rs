@@ -5,13 +5,15 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use api::core::v1::Secret;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde_json::{Value, json};
+use serde_json::json;
 use volume_backup::Destination;
 use volume_backup::secrets::{self, MASTER_KEY, SETTINGS_KEY, Settings};
 
 use super::api::{ApiClient, percent_encode};
 use super::config_store::{SECRETS, random_hex};
+use super::typed::secret_value;
 use crate::config::ClusterConfig;
 use crate::config::volume_backup::{backup_destination, node_backup_settings};
 use crate::pki;
@@ -25,13 +27,12 @@ pub struct VolumeBackupAccess {
     pub master_key: String,
 }
 
-async fn read_secret(api: &ApiClient) -> Result<Value> {
-    api.get_optional(&format!("{SECRETS}/{}", secrets::CLUSTER_SECRET))
-        .await
+async fn read_secret(api: &ApiClient) -> Result<Option<Secret>> {
+    api.get_object(&format!("{SECRETS}/{}", secrets::CLUSTER_SECRET)).await
 }
 
-fn text_of(secret: &Value, key: &str) -> Option<String> {
-    let bytes = BASE64_STANDARD.decode(secret["data"][key].as_str()?).ok()?;
+fn text_of(secret: &Secret, key: &str) -> Option<String> {
+    let bytes = secret_value(secret, key)?.to_vec();
     String::from_utf8(bytes).ok().filter(|text| !text.is_empty())
 }
 
@@ -43,7 +44,7 @@ pub async fn read(api: &ApiClient) -> Result<VolumeBackupAccess> {
 
 /// `None` while volume backups are off.
 pub async fn read_optional(api: &ApiClient) -> Result<Option<VolumeBackupAccess>> {
-    let secret = read_secret(api).await?;
+    let secret = read_secret(api).await?.unwrap_or_default();
     let Some((settings, master_key)) = text_of(&secret, SETTINGS_KEY).zip(text_of(&secret, MASTER_KEY)) else {
         return Ok(None);
     };
@@ -59,7 +60,7 @@ pub async fn read_optional(api: &ApiClient) -> Result<Option<VolumeBackupAccess>
 /// What keelson-agent has resolved a BackupLocation to.
 pub async fn read_location(api: &ApiClient, name: &str) -> Result<VolumeBackupAccess> {
     let path = format!("{SECRETS}/{}{}", secrets::LOCATION_SECRET_PREFIX, percent_encode(name));
-    let secret = api.get_optional(&path).await?;
+    let secret: Secret = api.get_object(&path).await?.unwrap_or_default();
     let destination = text_of(&secret, secrets::DESTINATION_KEY).and_then(|text| serde_json::from_str(&text).ok());
     let (destination, master_key) = destination
         .zip(text_of(&secret, MASTER_KEY))
@@ -75,9 +76,10 @@ pub async fn read_location(api: &ApiClient, name: &str) -> Result<VolumeBackupAc
 pub async fn publish(api: &ApiClient, config: &ClusterConfig, key_file: &Path) -> Result<()> {
     let secret = read_secret(api).await?;
     let settings = node_backup_settings(config);
-    if settings.is_none() && secret.is_null() {
+    if settings.is_none() && secret.is_none() {
         return Ok(());
     }
+    let secret = secret.unwrap_or_default();
     let saved_key = std::fs::read_to_string(key_file).ok();
     let master_key = match text_of(&secret, MASTER_KEY).or_else(|| saved_key.clone()) {
         Some(key) => key,
@@ -85,7 +87,7 @@ pub async fn publish(api: &ApiClient, config: &ClusterConfig, key_file: &Path) -
     };
     let settings = settings.map(|settings| BASE64_STANDARD.encode(json!(settings).to_string()));
     let patch = json!({
-        "metadata": {"resourceVersion": secret["metadata"]["resourceVersion"]},
+        "metadata": {"resourceVersion": secret.metadata.resource_version},
         "type": secrets::TYPE,
         "data": {MASTER_KEY: BASE64_STANDARD.encode(&master_key), SETTINGS_KEY: settings},
     });

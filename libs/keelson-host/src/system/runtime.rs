@@ -120,6 +120,10 @@ pub async fn stop_containers(socket: &Path, namespace: &str, pod: &str, grace: D
 
 /// The files of a pod's container, as its process sees them. `None` if none runs.
 pub async fn root_file_system(socket: &Path, namespace: &str, pod: &str) -> Result<Option<PathBuf>> {
+    #[derive(serde::Deserialize)]
+    struct Details {
+        pid: Option<u64>,
+    }
     let mut client = connect(socket).await?;
     let Some(container) = running_containers(&mut client, namespace, pod).await?.pop() else {
         return Ok(None);
@@ -129,6 +133,6 @@ pub async fn root_file_system(socket: &Path, namespace: &str, pod: &str) -> Resu
         verbose: true,
     };
     let details = client.container_status(request).await?.into_inner().info;
-    let details: serde_json::Value = serde_json::from_str(details.get("info").map_or("{}", String::as_str))?;
-    Ok(details["pid"].as_u64().map(|pid| format!("/proc/{pid}/root").into()))
+    let details: Details = serde_json::from_str(details.get("info").map_or("{}", String::as_str))?;
+    Ok(details.pid.map(|pid| format!("/proc/{pid}/root").into()))
 }

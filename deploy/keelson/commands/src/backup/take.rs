@@ -7,9 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use api::Object as _;
+use api::core::v1::Namespace;
 use client::{Client, Config};
 use keelson_host::backups::passphrase::Passphrase;
-use keelson_host::cluster::api::{self, ApiClient};
+use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::cluster::nodes;
 use keelson_host::config::backup::DEFAULT_BACKUP_DIR;
 use keelson_host::node::host_state::HostState;
@@ -153,12 +155,12 @@ pub(super) fn take_backup(job: BackupJob) -> Result<String> {
 fn cluster_identity(kubeconfig: &Path) -> Result<String> {
     let api = ApiClient::from_kubeconfig(kubeconfig)?;
     match block_on(api.get("/api/v1/namespaces/kube-system"))? {
-        Ok(namespace) => Ok(namespace["metadata"]["uid"]
-            .as_str()
-            .context("kube-system has no UID")?
-            .to_owned()),
+        Ok(namespace) => Namespace::from_value(namespace)?
+            .metadata
+            .uid
+            .context("kube-system has no UID"),
         // The user may be allowed nothing but backups.
-        Err(error) if matches!(api::status_code(&error), Some(401 | 403)) => Ok(api.servers().join(",")),
+        Err(error) if matches!(status_code(&error), Some(401 | 403)) => Ok(api.servers().join(",")),
         Err(error) => Err(error),
     }
 }

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{Context, Result};
+use api::Object as _;
+use api::core::v1::Service;
+use api::networking::v1::IngressClass;
 use check_pod::OPEN_PORT;
-use diagnosis::Json;
 use futures_util::{StreamExt, stream};
 use keelson_host::cluster::nodes::ClusterNode;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::pods::{self, CheckPod, NAME_LABEL};
 use super::probes::{self, PlannedProbe, Targets};
@@ -95,7 +97,7 @@ async fn create_targets(run: &CheckRun<'_>, backend: &CheckPod) -> Targets {
     };
     let services = async {
         let api_service = run.api.get("/api/v1/namespaces/default/services/kubernetes").await?;
-        anyhow::Ok((api_service, create_service(run, backend).await?))
+        anyhow::Ok((Service::from_value(api_service)?, create_service(run, backend).await?))
     };
     match services.await {
         Ok((api_service, service)) => {
@@ -115,7 +117,7 @@ async fn create_targets(run: &CheckRun<'_>, backend: &CheckPod) -> Targets {
     targets
 }
 
-async fn create_service(run: &CheckRun<'_>, backend: &CheckPod) -> Result<Value> {
+async fn create_service(run: &CheckRun<'_>, backend: &CheckPod) -> Result<Service> {
     let service = json!({
         "metadata": {"name": NAME},
         "spec": {
@@ -125,12 +127,12 @@ async fn create_service(run: &CheckRun<'_>, backend: &CheckPod) -> Result<Value>
         },
     });
     let created = run.api.create(&run.path("v1", "services"), &service).await;
-    created.context("cannot create a Service")
+    Ok(Service::from_value(created.context("cannot create a Service")?)?)
 }
 
-fn cluster_ips(service: &Value) -> Vec<IpAddr> {
-    let addresses = service["spec"]["clusterIPs"].items().iter();
-    addresses.filter_map(|address| address.text().parse().ok()).collect()
+fn cluster_ips(service: &Service) -> Vec<IpAddr> {
+    let addresses = service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten());
+    addresses.filter_map(|address| address.parse().ok()).collect()
 }
 
 enum Ingress {
@@ -143,8 +145,13 @@ async fn create_ingress(run: &CheckRun<'_>, host: &str) -> Result<Ingress> {
     if run.skip.contains(&OptionalCheck::Gateway) {
         return Ok(Ingress::Skipped("--skip"));
     }
-    let classes = run.api.list(&format!("/apis/{NETWORKING}/ingressclasses"), "").await?;
-    let is_built_in = |class: &&Value| class["spec"]["controller"] == api::ingress::CONTROLLER;
+    let classes: Vec<IngressClass> = run
+        .api
+        .list_objects(&format!("/apis/{NETWORKING}/ingressclasses"))
+        .await?;
+    let is_built_in = |class: &&IngressClass| {
+        class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(api::ingress::CONTROLLER)
+    };
     let Some(class) = classes
         .iter()
         .find(is_built_in)

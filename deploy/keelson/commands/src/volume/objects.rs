@@ -57,5 +57,5 @@ pub(super) async fn list(api: &ApiClient, namespace: &str) -> Result<Vec<ListedB
 
 /// `None` if the claim does not exist.
 pub(super) async fn claim_uid(api: &ApiClient, claim: &ClaimName) -> Result<Option<String>> {
-    Ok(claim.get(api).await?["metadata"]["uid"].as_str().map(String::from))
+    Ok(claim.get(api).await?.and_then(|claim| claim.metadata.uid))
 }

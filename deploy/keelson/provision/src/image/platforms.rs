@@ -3,19 +3,29 @@
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Seek};
 
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::{Map, Value};
 
 /// Larger files are layers.
 const MAX_CONFIG_SIZE: u64 = 4 << 20;
+
+#[derive(Deserialize)]
+struct ImageConfig {
+    architecture: String,
+    /// Only an image configuration has it.
+    rootfs: Option<Map<String, Value>>,
+}
 
 /// The architectures of the image configurations in an archive. An index is no guide: it also lists platforms that were
 /// not exported.
 pub fn architectures(archive: impl Read + Seek) -> io::Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
     for entry in tar::Archive::new(archive).entries_with_seek()? {
-        let config: Value = serde_json::from_reader(BufReader::new(entry?.take(MAX_CONFIG_SIZE))).unwrap_or_default();
-        if config["rootfs"].is_object() {
-            found.extend(config["architecture"].as_str().map(str::to_owned));
+        let config = serde_json::from_reader::<_, ImageConfig>(BufReader::new(entry?.take(MAX_CONFIG_SIZE)));
+        if let Ok(config) = config
+            && config.rootfs.is_some()
+        {
+            found.insert(config.architecture);
         }
     }
     Ok(found)

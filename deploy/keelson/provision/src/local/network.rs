@@ -10,7 +10,7 @@ use keelson_host::system::host::{mounts_below, run, run_with_input};
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MntFlags, umount2};
 use nix::net::if_::{if_nameindex, if_nametoindex};
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::cluster::{LocalCluster, LocalNode};
 
@@ -27,10 +27,14 @@ pub fn lock() -> Result<Flock<File>> {
 
 /// A /24 of 172.30.0.0/16 that overlaps no route of this host. `seed` spreads out clusters created at the same time.
 pub fn choose_subnet(seed: u8) -> Result<Ipv4Net> {
-    let routes: Value = serde_json::from_str(&run("ip", &["-json", "-4", "route", "show", "table", "all"])?)
+    #[derive(Deserialize)]
+    struct Route {
+        dst: Option<String>,
+    }
+    let routes: Vec<Route> = serde_json::from_str(&run("ip", &["-json", "-4", "route", "show", "table", "all"])?)
         .context("cannot parse the routing table")?;
-    let taken = |route: &Value| route["dst"].as_str().and_then(parse_destination);
-    let taken: Vec<Ipv4Net> = routes.as_array().into_iter().flatten().filter_map(taken).collect();
+    let taken = |route: &Route| route.dst.as_deref().and_then(parse_destination);
+    let taken: Vec<Ipv4Net> = routes.iter().filter_map(taken).collect();
     free_network(seed, &taken).context("every /24 of 172.30.0.0/16 is already in use on this host")
 }
 

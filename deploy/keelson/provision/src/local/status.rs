@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 use keelson_host::cluster::api::ApiClient;
+use keelson_host::cluster::nodes;
 use keelson_host::system::output;
 
 use super::cluster::{LocalCluster, LocalNode};
@@ -36,7 +37,7 @@ pub async fn status(dir: &Path) -> Result<()> {
             ));
         }
     }
-    match api.get("/api/v1/nodes").await {
+    match nodes::list_objects(&api).await {
         Ok(list) => {
             for node in cluster.nodes() {
                 let not_ready = up::why_not_ready(&list, &node.name);

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use api::Object as _;
+use api::core::v1::Node;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::{config_objects, volume_backups};
 use keelson_host::config::ClusterConfig;
@@ -18,7 +20,6 @@ use keelson_host::system::containerd_config::cni_links;
 use keelson_host::system::host::{self, RuntimeSupport};
 use keelson_host::system::output::{self, Progress};
 use keelson_host::system::runtime;
-use serde_json::Value;
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -373,7 +374,7 @@ impl ClusterStartup {
     async fn wait_for_nodes(&self) -> Result<()> {
         let nodes = self.cluster.nodes();
         self.retry_until_deadline(|| async {
-            let list = self.api.get("/api/v1/nodes").await?;
+            let list = self.api.list_objects::<Node>("/api/v1/nodes").await?;
             match nodes.iter().find_map(|node| why_not_ready(&list, &node.name)) {
                 None => Ok(()),
                 Some(reason) => Err(anyhow!(reason)),
@@ -385,19 +386,14 @@ impl ClusterStartup {
 }
 
 /// Why the node `name` in a node list is not ready; `None` if it is.
-pub fn why_not_ready(list: &Value, name: &str) -> Option<String> {
-    let Some(node) = list["items"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .find(|node| node["metadata"]["name"] == name)
-    else {
+pub fn why_not_ready(list: &[Node], name: &str) -> Option<String> {
+    let Some(node) = list.iter().find(|node| node.name() == name) else {
         return Some(format!("{name} has not registered"));
     };
-    let conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-    match conditions.into_iter().find(|condition| condition["type"] == "Ready") {
-        Some(ready) if ready["status"] == "True" => None,
-        Some(ready) => Some(format!("{name}: {}", ready["message"].as_str().unwrap_or("not ready"))),
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    match conditions.find(|condition| condition.type_ == "Ready") {
+        Some(ready) if ready.status == "True" => None,
+        Some(ready) => Some(format!("{name}: {}", ready.message.as_deref().unwrap_or("not ready"))),
         None => Some(format!("{name} has not reported a Ready condition")),
     }
 }
@@ -410,11 +406,12 @@ mod tests {
 
     #[test]
     fn reports_why_a_node_is_not_ready() {
-        let list = json!({ "items": [
-            { "metadata": { "name": "a" }, "status": { "conditions": [{ "type": "Ready", "status": "True" }] } },
-            { "metadata": { "name": "b" }, "status": { "conditions": [{ "type": "Ready", "status": "False", "message": "no network" }] } },
-            { "metadata": { "name": "c" }, "status": {} },
-        ] });
+        let list = [
+            json!({"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}),
+            json!({"metadata": {"name": "b"}, "status": {"conditions": [{"type": "Ready", "status": "False", "message": "no network"}]}}),
+            json!({"metadata": {"name": "c"}, "status": {}}),
+        ];
+        let list = list.map(|node| Node::from_value(node).unwrap());
         assert_eq!(why_not_ready(&list, "a"), None);
         assert_eq!(why_not_ready(&list, "b").as_deref(), Some("b: no network"));
         assert_eq!(

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use anyhow::{Result, bail};
-use diagnosis::Json;
 use keelson_host::system::output;
 use serde_json::Value;
 
+use super::json::Json;
 use super::objects::{Snapshot, parse, qualified_name};
 use super::report::abbreviated;
 

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use diagnosis::Json;
+use api::Object as _;
+use api::coordination::v1::Lease;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::rollout::retry;
 use keelson_host::config::ClusterConfig;
 use keelson_host::config::daemons::{CONTROLLER_MANAGER, SCHEDULER};
 use serde_json::Value;
 
+use super::json::Json;
 use super::objects::{Snapshot, parse};
 
 const LEASES: &str = "leases.coordination.k8s.io";
@@ -77,11 +79,10 @@ pub async fn wait_until_running(api: &ApiClient, config: &ClusterConfig) -> Resu
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}");
         let mut first_seen = None;
         retry(ELECTION_TIMEOUT, async || {
-            let lease = api.get(&path).await?;
-            let renewed = &lease["spec"]["renewTime"];
-            let is_renewed = first_seen.get_or_insert_with(|| renewed.clone()) != renewed;
+            let spec = Lease::from_value(api.get(&path).await?)?.spec.unwrap_or_default();
+            let is_renewed = *first_seen.get_or_insert_with(|| spec.renew_time.clone()) != spec.renew_time;
             ensure!(
-                is_renewed && !lease["spec"]["holderIdentity"].text().is_empty(),
+                is_renewed && spec.holder_identity.is_some_and(|holder| !holder.is_empty()),
                 "the Lease {namespace}/{name} is not being renewed"
             );
             Ok(())

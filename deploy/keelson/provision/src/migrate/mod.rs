@@ -7,6 +7,7 @@ mod check;
 mod compare;
 mod converter;
 mod host;
+mod json;
 mod kubeadm;
 mod leaders;
 mod objects;

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use diagnosis::Json;
+use api::Object;
 use http_client::ResponseLimits;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
 use migration_protocol::{ApiResource, Collection};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
+
+use super::json::Json;
 
 pub const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -124,7 +126,10 @@ pub fn custom_resource(crd: &Value) -> Option<ApiResource> {
     let version = served
         .filter(|version| version["served"] == true)
         .min_by_key(|version| version["storage"] != true)?;
-    (crd.condition("Established")["status"] == "True").then(|| ApiResource {
+    let mut conditions = crd["status"]["conditions"].items().iter();
+    let is_established =
+        conditions.any(|condition| condition["type"] == "Established" && condition["status"] == "True");
+    is_established.then(|| ApiResource {
         group: crd["spec"]["group"].text().to_owned(),
         version: version["name"].text().to_owned(),
         plural: crd["spec"]["names"]["plural"].text().to_owned(),
@@ -167,6 +172,15 @@ impl Snapshot {
             .filter(|collection| collection.resource.name() == name)
             .flat_map(|collection| &collection.items);
         items.map(|item| parse(item)).collect()
+    }
+
+    /// Only for reading, because a type drops the fields that it lacks.
+    pub fn typed_objects<K: Object>(&self, name: &str) -> Result<Vec<K>> {
+        let decode = |object: Value| {
+            let subject = qualified_name(&object);
+            K::from_value(object).with_context(|| format!("cannot read {name} {subject}"))
+        };
+        self.objects(name)?.into_iter().map(decode).collect()
     }
 
     /// Removes the objects for which `is_unwanted` holds. It gets only their metadata.

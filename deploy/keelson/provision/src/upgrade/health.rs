@@ -17,7 +17,6 @@ use keelson_host::node::bundle::NodeDescription;
 use keelson_host::node::{self, agent};
 use keelson_host::system::{block_on, host};
 use semver::Version;
-use serde_json::Value;
 
 use super::installed::{InstalledComponent, UnitStatus};
 
@@ -134,9 +133,9 @@ pub async fn other_servers(node: &NodeDescription) -> Result<Vec<(String, Versio
     for address in nodes::servers(&api.get(nodes::API_ENDPOINTS_PATH).await?) {
         let server = SocketAddr::new(address, API_PORT).to_string();
         if address != node.address
-            && let Ok(response) = api.at(&server).get("/version").await
+            && let Ok(git_version) = api.at(&server).git_version().await
         {
-            versions.extend(keelson_version(&response).map(|version| (server, version)));
+            versions.extend(keelson_version(&git_version).map(|version| (server, version)));
         }
     }
     Ok(versions)
@@ -162,9 +161,9 @@ fn check_node_status(lease: &Lease, node: &Node, start: Timestamp) -> Result<()>
     }
 }
 
-/// The Keelson version in a `/version` response: `v1.35.0+keelson-0.1.0`.
-fn keelson_version(response: &Value) -> Option<Version> {
-    response["gitVersion"].as_str()?.split_once("+keelson-")?.1.parse().ok()
+/// The Keelson version in an API server's version: `v1.35.0+keelson-0.1.0`.
+fn keelson_version(git_version: &str) -> Option<Version> {
+    git_version.split_once("+keelson-")?.1.parse().ok()
 }
 
 #[cfg(test)]
@@ -200,10 +199,7 @@ mod tests {
 
     #[test]
     fn keelson_version_is_parsed_from_git_version() {
-        assert_eq!(
-            keelson_version(&json!({"gitVersion": "v1.35.0+keelson-0.2.1"})),
-            Some(Version::new(0, 2, 1))
-        );
-        assert_eq!(keelson_version(&json!({"gitVersion": "v1.35.0"})), None);
+        assert_eq!(keelson_version("v1.35.0+keelson-0.2.1"), Some(Version::new(0, 2, 1)));
+        assert_eq!(keelson_version("v1.35.0"), None);
     }
 }

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use diagnosis::Json as _;
 use jiff::Timestamp;
-use keelson_api::names::VOLUME_CREATED_CONDITION;
 use keelson_api::volume_operation::{NODE_ERROR, Phase};
 use keelson_api::volume_restore::{RestoreStep, VolumeRestoreSpec, VolumeRestoreStatus};
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
@@ -16,7 +14,7 @@ use local_volumes::restore::RestoreStatus;
 use serde_json::json;
 
 use super::legacy;
-use super::plan::is_restored_volume_name;
+use super::plan::{is_restored_volume_name, is_volume_created, volume_name};
 use crate::volume::format;
 use crate::volume::operation::Followed;
 
@@ -189,10 +187,10 @@ pub(super) async fn cancel(api: &ApiClient, claim: &ClaimName) -> Result<()> {
         );
         output::line(format_args!("{claim}: {}", summary.message));
     }
-    let object = claim.get(api).await?;
+    let object = claim.get(api).await?.unwrap_or_default();
     // An earlier restore may have created the claim, and pods may have written to it since.
-    if is_restored_volume_name(object["spec"]["volumeName"].as_str().unwrap_or_default())
-        && object.condition(VOLUME_CREATED_CONDITION)["status"] != "True"
+    if is_restored_volume_name(volume_name(&object))
+        && !is_volume_created(&object)
         && let Some(volume) = volume_of(api, claim).await?
     {
         let report = volume.annotation::<BackupStatus>();

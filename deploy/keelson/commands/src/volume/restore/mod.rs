@@ -13,9 +13,7 @@ use std::cell::RefCell;
 use anyhow::{Context, Result, bail, ensure};
 use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
-use diagnosis::Json as _;
 use jiff::Timestamp;
-use keelson_api::names::VOLUME_CREATED_CONDITION;
 use keelson_host::backups::claims::{ClaimName, LocalVolume, VOLUMES};
 use keelson_host::backups::repositories::{Repositories, RestorePoint};
 use keelson_host::cluster::api::ApiClient;
@@ -393,7 +391,7 @@ impl Planner<'_> {
         let has_backup = volume
             .annotation::<BackupStatus>()
             .is_some_and(|status| status.last_good.is_some());
-        Ok(has_backup || claim.condition(VOLUME_CREATED_CONDITION)["status"] == "True")
+        Ok(has_backup || claim.as_ref().is_some_and(plan::is_volume_created))
     }
 
     fn in_place(&self, volume: &LocalVolume, point: &RestorePoint) -> Result<Restore> {
@@ -446,13 +444,13 @@ impl Planner<'_> {
     }
 
     fn check_is_absent(&self, name: &ClaimName) -> Result<()> {
-        let claim = block_on(name.get(self.api))??;
-        if claim.is_null() {
+        let Some(claim) = block_on(name.get(self.api))?? else {
             return Ok(());
-        }
-        let volume = claim["spec"]["volumeName"].as_str().unwrap_or_default();
+        };
+        let volume = plan::volume_name(&claim);
+        let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
         if plan::is_restored_volume_name(volume)
-            && claim["status"]["phase"] == "Pending"
+            && phase == Some("Pending")
             && block_on(self.api.get_optional(&format!("{VOLUMES}/{volume}")))??.is_null()
         {
             bail!("an interrupted restore has left the PersistentVolumeClaim {name} without a volume; delete it first");

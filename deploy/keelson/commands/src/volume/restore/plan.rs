@@ -2,15 +2,15 @@
 
 use anyhow::{Result, bail};
 use api::Object as _;
-use api::core::v1::Pod;
+use api::core::v1::{PersistentVolumeClaim, Pod};
 use jiff::{SignedDuration, Timestamp};
+use keelson_api::names::VOLUME_CREATED_CONDITION;
 use keelson_api::volume_backup::StoredBackup;
 use keelson_api::volume_restore::{Overwrite, RestoreSource, VolumeRestoreSpec};
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
 use keelson_host::backups::repositories::RestorePoint;
 use local_volumes::restore::{ExistingData, RestoreRequest};
 use local_volumes::set_aside::KEEP_FOR;
-use serde_json::Value;
 use volume_backup::{RepositoryPath, Snapshot};
 use volume_planning::placement::Placement;
 use volume_planning::restore::{
@@ -107,9 +107,23 @@ pub(super) fn is_lost(volume: &LocalVolume, pending: Option<&RestoreRequest>, is
     !is_node_ready || has_no_data(&volume.object) || was_relocated
 }
 
+/// Empty if the claim has no volume.
+pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> &str {
+    let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+    name.unwrap_or_default()
+}
+
+pub(super) fn is_volume_created(claim: &PersistentVolumeClaim) -> bool {
+    let mut conditions = claim
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == VOLUME_CREATED_CONDITION && condition.status == "True")
+}
+
 /// What to do about a claim that is in the way. Deleting one that has a volume can delete that volume's data.
-pub(super) fn remedy_for_foreign_claim(claim: &Value) -> &'static str {
-    let has_volume = !claim["spec"]["volumeName"].as_str().unwrap_or_default().is_empty();
+pub(super) fn remedy_for_foreign_claim(claim: &PersistentVolumeClaim) -> &'static str {
+    let has_volume = !volume_name(claim).is_empty();
     if has_volume {
         "restore the backup under another name with --as"
     } else {
@@ -405,7 +419,8 @@ mod tests {
     #[test]
     fn only_a_claim_without_a_volume_is_offered_for_deletion() {
         for (spec, expected) in [(json!({}), true), (json!({"volumeName": "nfs-1"}), false)] {
-            let remedy = remedy_for_foreign_claim(&json!({"spec": spec}));
+            let claim = PersistentVolumeClaim::from_value(json!({"spec": spec})).unwrap();
+            let remedy = remedy_for_foreign_claim(&claim);
             assert_eq!(remedy.contains("delete"), expected, "{remedy}");
         }
     }

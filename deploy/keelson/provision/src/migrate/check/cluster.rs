@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use diagnosis::Json;
+use api::Object as _;
+use api::core::v1::{Node, Service};
+use keelson_host::cluster::nodes::is_ready;
 use keelson_host::config::ClusterConfig;
 use migration_protocol::{ImportIssue, ImportProblem};
 use serde_json::Value;
 
+use super::super::json::Json;
 use super::super::kubeadm::static_pod::{CONTROL_PLANE_PODS, parse_flags};
 use super::super::kubeadm::translate::{add_feature_gate, add_feature_gates};
 use super::super::objects::{self, CRDS, qualified_name};
@@ -83,11 +86,14 @@ pub(super) fn check(inventory: &Inventory, report: &mut Report) -> Result<Cluste
     for pod in inventory.pods.iter().filter(|pod| !is_control_plane_pod(pod)) {
         check_pod(pod, report);
     }
-    for service in snapshot.objects("services")? {
-        let component = service["spec"]["selector"]["component"].text();
+    for service in snapshot.typed_objects::<Service>("services")? {
+        let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+        let component = selector
+            .and_then(|labels| labels.get("component"))
+            .map_or("", String::as_str);
         if service.namespace() == "kube-system" && CONTROL_PLANE_PODS.contains(&component) {
             let message = format!("it will have no endpoints, because {component} will not run in a pod");
-            report.warning(format!("service {}", qualified_name(&service)), message);
+            report.warning(format!("service {}", service.key()), message);
         }
     }
     Ok(feature_gates(inventory, report))
@@ -109,9 +115,9 @@ pub(super) fn check_installer(inventory: &Inventory, report: &mut Report) -> boo
 }
 
 /// The kubelets of `stopped` hosts may use only their own API server, which an interrupted migration has stopped.
-pub(super) fn check_readiness(nodes: &[Value], stopped: &[&str], report: &mut Report) {
+pub(super) fn check_readiness(nodes: &[Node], stopped: &[&str], report: &mut Report) {
     for node in nodes.iter().filter(|node| !stopped.contains(&node.name())) {
-        if node.condition("Ready")["status"] != "True" {
+        if !is_ready(node) {
             report.error(format!("node {}", node.name()), "it is not Ready; repair or delete it");
         }
     }
@@ -135,20 +141,22 @@ fn check_version(subject: &str, version: &str, report: &mut Report) {
     }
 }
 
-fn check_node(node: &Value, report: &mut Report) {
-    let (subject, info) = (format!("node {}", node.name()), &node["status"]["nodeInfo"]);
-    check_version(&subject, info["kubeletVersion"].text(), report);
-    let (system, runtime) = (info["operatingSystem"].text(), info["containerRuntimeVersion"].text());
+fn check_node(node: &Node, report: &mut Report) {
+    let subject = format!("node {}", node.name());
+    let info = node
+        .status
+        .as_ref()
+        .and_then(|status| status.node_info.clone())
+        .unwrap_or_default();
+    check_version(&subject, &info.kubelet_version, report);
+    let (system, runtime) = (info.operating_system, info.container_runtime_version);
     if system != "linux" || !runtime.starts_with("containerd://") {
         report.error(
             &subject,
             format!("it runs {runtime} on {system}, but Keelson needs containerd on Linux"),
         );
     }
-    if node["metadata"]["annotations"]
-        .get("cluster.x-k8s.io/machine")
-        .is_some()
-    {
+    if node.annotations().contains_key("cluster.x-k8s.io/machine") {
         report.error("Cluster API", MANAGES_NODES);
     }
 }
@@ -235,6 +243,7 @@ pub(super) fn check_import(issues: &[ImportIssue], report: &mut Report) {
 
 #[cfg(test)]
 mod tests {
+    use api::core::v1::ConfigMap;
     use serde_json::json;
 
     use super::super::super::objects::Snapshot;
@@ -247,7 +256,7 @@ mod tests {
             metrics: Ok(metrics.into()),
             snapshot: Snapshot::of(&[]),
             versions: Vec::new(),
-            config_maps: vec![kubeadm_config],
+            config_maps: vec![ConfigMap::from_value(kubeadm_config).expect("a valid ConfigMap")],
             volumes: Vec::new(),
             nodes: Vec::new(),
             pods: vec![json!({"metadata": {"namespace": "a", "name": "b"}, "spec": pod_spec})],

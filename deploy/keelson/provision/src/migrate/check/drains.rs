@@ -4,12 +4,12 @@ use std::collections::HashMap;
 
 use api::Object as _;
 use api::core::v1::Pod;
-use diagnosis::Json;
 use keelson_host::cluster::workloads::claim_names;
 use keelson_host::config::ClusterConfig;
 use keelson_host::config::nodes::NodeSettings;
 use serde_json::{Map, Value};
 
+use super::super::json::Json;
 use super::super::objects::qualified_name;
 use super::super::plan::Direction;
 use super::super::report::{Finding, Report};
@@ -43,7 +43,8 @@ fn held_resource(
 ) -> Option<&'static str> {
     let spec = &pod["spec"];
     let containers = spec["containers"].items().iter().chain(spec["initContainers"].items());
-    let limits = Vec::from_iter(containers.flat_map(|container| container["resources"]["limits"].pairs()));
+    let limits = containers.filter_map(|container| container["resources"]["limits"].as_object());
+    let limits = Vec::from_iter(limits.flatten().map(|(name, amount)| (name.as_str(), amount.text())));
     // The check of the import reports a pod that does not decode.
     let claims = claim_names(&Pod::from_value(pod.clone()).unwrap_or_default());
     let volumes = Vec::from_iter(

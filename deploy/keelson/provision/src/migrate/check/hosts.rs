@@ -3,16 +3,18 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result};
-use diagnosis::Json;
+use api::Object as _;
+use api::core::v1::Node;
 use keelson_core::fleet::remote::Remote;
 use keelson_core::fleet::ssh::quote;
 use keelson_host::cluster::nodes::CONTROL_PLANE_LABEL;
+use keelson_host::cluster::typed::config_map_value;
 use keelson_host::config::file::{self, ConfigFile};
 use keelson_host::config::{ClusterConfig, Components, Host, HostRole, diff};
 use keelson_host::node::preflight::MIN_SYSTEMD_VERSION;
 use keelson_host::pki::CertificateInfo;
-use serde_json::Value;
 
+use super::super::json::Json;
 use super::super::kubeadm::facts::KubeadmFacts;
 use super::super::kubeadm::translate::{self, COMPONENTS, KubeadmHost};
 use super::super::report::Report;
@@ -21,7 +23,7 @@ use super::restarts::is_control_plane_pod;
 
 /// The first host switches the control plane while the other API servers are stopped. So that is the one that
 /// `servers` name, if any.
-pub(super) fn from_nodes(nodes: &[Value], servers: &[String]) -> Result<Vec<Host>> {
+pub(super) fn from_nodes(nodes: &[Node], servers: &[String]) -> Result<Vec<Host>> {
     let mut hosts = nodes.iter().map(from_node).collect::<Result<Vec<_>>>()?;
     let is_endpoint = |host: &Host| {
         let names = [
@@ -34,15 +36,15 @@ pub(super) fn from_nodes(nodes: &[Value], servers: &[String]) -> Result<Vec<Host
     Ok(hosts)
 }
 
-fn from_node(node: &Value) -> Result<Host> {
-    let addresses = node["status"]["addresses"].items().iter();
+fn from_node(node: &Node) -> Result<Host> {
+    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     let mut internal = addresses
-        .filter(|address| address["type"] == "InternalIP")
-        .filter_map(|address| address["address"].text().parse::<IpAddr>().ok());
+        .filter(|address| address.type_ == "InternalIP")
+        .filter_map(|address| address.address.parse::<IpAddr>().ok());
     let address = internal
         .next()
         .with_context(|| format!("node {} has no internal IP", node.name()))?;
-    let role = match node["metadata"]["labels"].get(CONTROL_PLANE_LABEL) {
+    let role = match node.labels().get(CONTROL_PLANE_LABEL) {
         Some(_) => HostRole::ControlPlane,
         None => HostRole::Worker,
     };
@@ -53,7 +55,7 @@ fn from_node(node: &Value) -> Result<Host> {
 }
 
 /// Every node must be a host of the file, with the same address and role.
-pub(super) fn check_listed(nodes: &[Value], hosts: &[Host], report: &mut Report) {
+pub(super) fn check_listed(nodes: &[Node], hosts: &[Host], report: &mut Report) {
     for node in nodes {
         let listed = hosts.iter().find(|host| host.name == node.name());
         match from_node(node) {
@@ -86,7 +88,7 @@ pub(super) fn check(
     report: &mut Report,
 ) -> Result<ClusterConfig> {
     let published = inventory.config_map("kube-root-ca.crt");
-    let ca = published.and_then(|map| CertificateInfo::from_pem(map["data"]["ca.crt"].text()));
+    let ca = published.and_then(|map| CertificateInfo::from_pem(config_map_value(map, "ca.crt")?));
     for (host, facts) in hosts.iter().zip(facts) {
         check_host(host, facts, ca.as_ref(), report);
     }
@@ -113,11 +115,9 @@ pub(super) fn check(
     let mut config = translate::translate(&described, report)?;
     let mut servers = inventory.nodes.iter();
     config.control_plane.run_workloads = servers.any(|node| {
-        let is_tainted = node["spec"]["taints"]
-            .items()
-            .iter()
-            .any(|taint| taint["key"] == CONTROL_PLANE_LABEL);
-        node["metadata"]["labels"].get(CONTROL_PLANE_LABEL).is_some() && !is_tainted
+        let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+        let is_tainted = taints.any(|taint| taint.key == CONTROL_PLANE_LABEL);
+        node.labels().contains_key(CONTROL_PLANE_LABEL) && !is_tainted
     });
     if let Err(error) = ConfigFile::parse("-".as_ref(), &file::to_yaml(&config)?)?.check(None) {
         error

@@ -6,8 +6,10 @@ mod hosts;
 mod restarts;
 mod versions;
 
-use anyhow::{Context, Result, ensure};
-use diagnosis::Json;
+use anyhow::{Result, ensure};
+use api::Object as _;
+use api::coordination::v1::Lease;
+use api::core::v1::{ConfigMap, Node};
 use keelson_core::fleet::in_parallel;
 use keelson_core::fleet::remote::Remote;
 use keelson_host::cluster::api::ApiClient;
@@ -32,18 +34,18 @@ struct Inventory {
     metrics: Result<String>,
     snapshot: Snapshot,
     versions: Vec<versions::ServedVersions>,
-    nodes: Vec<Value>,
+    nodes: Vec<Node>,
     pods: Vec<Value>,
     volumes: Vec<Value>,
     /// Only those in kube-system.
-    config_maps: Vec<Value>,
+    config_maps: Vec<ConfigMap>,
 }
 
 impl Inventory {
     async fn read(api: &ApiClient) -> Result<Self> {
         let api = objects::connect(api).await?;
-        let version = api.get("/version").await?["gitVersion"].as_str().map(String::from);
-        let version = version.context("/version has no gitVersion")?;
+        let version = api.git_version().await?;
+        ensure!(!version.is_empty(), "/version has no gitVersion");
         ensure!(!version.contains("keelson"), "this cluster already runs Keelson");
         let resources = objects::discover(&api).await?;
         output::line(format_args!(
@@ -52,13 +54,13 @@ impl Inventory {
         ));
         let snapshot = Snapshot::read(&api, &resources, Consistency::Latest).await?;
         let metrics = api.read("/metrics").await;
-        let mut config_maps = snapshot.objects("configmaps")?;
+        let mut config_maps = snapshot.typed_objects::<ConfigMap>("configmaps")?;
         config_maps.retain(|map| map.namespace() == "kube-system");
         Ok(Self {
             version,
             metrics: metrics.map(|body| String::from_utf8_lossy(&body).into_owned()),
             versions: versions::read(&api, &snapshot).await?,
-            nodes: snapshot.objects("nodes")?,
+            nodes: snapshot.typed_objects("nodes")?,
             pods: snapshot.objects("pods")?,
             volumes: snapshot.objects("persistentvolumes")?,
             config_maps,
@@ -66,7 +68,7 @@ impl Inventory {
         })
     }
 
-    fn config_map(&self, name: &str) -> Option<&Value> {
+    fn config_map(&self, name: &str) -> Option<&ConfigMap> {
         self.config_maps.iter().find(|map| map.name() == name)
     }
 
@@ -160,7 +162,11 @@ pub fn before_start(
 /// A node that the file does not list would be left behind with a kubelet or a control plane that cannot work.
 pub async fn hosts_are_listed(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
     let mut report = Report::default();
-    hosts::check_listed(&api.list("/api/v1/nodes", "").await?, &config.hosts, &mut report);
+    hosts::check_listed(
+        &api.list_objects::<Node>("/api/v1/nodes").await?,
+        &config.hosts,
+        &mut report,
+    );
     report.print();
     ensure!(report.errors.is_empty(), "the file does not match the cluster");
     Ok(())
@@ -172,7 +178,7 @@ pub async fn before_back(api: &ApiClient, config: &ClusterConfig) -> Result<()> 
     let mut report = Report::default();
     let pods = api.list("/api/v1/pods", "").await?;
     restarts::check_static_pods(&pods, &mut report);
-    let leases = api.list("/apis/coordination.k8s.io/v1/leases", "").await?;
+    let leases = api.list_objects::<Lease>("/apis/coordination.k8s.io/v1/leases").await?;
     restarts::check_leaders(&leases, &pods, &mut report);
     let volumes = api.list("/api/v1/persistentvolumes", "").await?;
     drains::check(config, Direction::ToKubeadm, &pods, &volumes, &mut report);

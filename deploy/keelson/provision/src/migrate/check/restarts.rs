@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use diagnosis::Json;
+use api::Object as _;
+use api::coordination::v1::Lease;
 use keelson_host::cluster::workloads::MIRROR_ANNOTATION;
 use migration_protocol::{ImportIssue, ImportProblem};
 use serde_json::Value;
 
+use super::super::json::Json;
 use super::super::kubeadm::static_pod::CONTROL_PLANE_PODS;
 use super::super::objects::{Snapshot, qualified_name};
 use super::super::report::{Finding, Report};
@@ -40,18 +42,22 @@ pub(super) fn check_static_pods(pods: &[Value], report: &mut Report) {
 }
 
 /// Most leaders exit when they cannot renew their Lease for two thirds of its duration.
-pub(super) fn check_leaders(leases: &[Value], pods: &[Value], report: &mut Report) {
+pub(super) fn check_leaders(leases: &[Lease], pods: &[Value], report: &mut Report) {
     let mut pods_by_name: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
     for pod in pods {
         pods_by_name.entry(pod.name()).or_default().push(pod);
     }
     for lease in leases.iter().filter(|lease| lease.namespace() != "kube-node-lease") {
-        let seconds = lease["spec"]["leaseDurationSeconds"].as_u64().unwrap_or(u64::MAX) / 3 * 2;
+        let Some(spec) = &lease.spec else { continue };
+        let duration = spec
+            .lease_duration_seconds
+            .and_then(|seconds| u64::try_from(seconds).ok());
+        let seconds = duration.unwrap_or(u64::MAX) / 3 * 2;
         if seconds > CLOSED_API_SECONDS {
             continue;
         }
         // An identity is the pod's host name, usually with a suffix after `_` or `-`.
-        let holder = lease["spec"]["holderIdentity"].text();
+        let holder = spec.holder_identity.as_deref().unwrap_or_default();
         let prefixes = holder.match_indices(['_', '-']).map(|(end, _)| &holder[..end]);
         let names = prefixes.take_while(|name| name.len() <= MAX_HOST_NAME).chain([holder]);
         let Some(namesakes) = names.filter_map(|name| pods_by_name.get(name)).last() else {
@@ -60,7 +66,7 @@ pub(super) fn check_leaders(leases: &[Value], pods: &[Value], report: &mut Repor
         let neighbor = namesakes.iter().find(|pod| pod.namespace() == lease.namespace());
         // The Lease may be in another namespace, such as kube-system.
         for pod in neighbor.map_or(&namesakes[..], std::slice::from_ref) {
-            let name = qualified_name(lease);
+            let name = lease.key();
             let reason =
                 format!("it holds the Lease {name}, so it may exit if the API is closed for {seconds} seconds");
             report.restarts.insert(Finding::new(qualified_name(pod), reason));
@@ -70,7 +76,11 @@ pub(super) fn check_leaders(leases: &[Value], pods: &[Value], report: &mut Repor
 
 pub(super) fn check(snapshot: &Snapshot, pods: &[Value], issues: &[ImportIssue], report: &mut Report) -> Result<()> {
     check_static_pods(pods, report);
-    check_leaders(&snapshot.objects("leases.coordination.k8s.io")?, pods, report);
+    check_leaders(
+        &snapshot.typed_objects::<Lease>("leases.coordination.k8s.io")?,
+        pods,
+        report,
+    );
     let revisions = snapshot.objects("controllerrevisions.apps")?;
     // A Deployment compares its template with its ReplicaSets', which get the same defaults. Revisions get none.
     for resource in ["statefulsets.apps", "daemonsets.apps"] {
@@ -133,11 +143,8 @@ mod tests {
         ] {
             let spec = json!({"holderIdentity": holder, "leaseDurationSeconds": seconds});
             let mut report = Report::default();
-            check_leaders(
-                &[json!({"metadata": {"namespace": namespace, "name": "lock"}, "spec": spec})],
-                &pods,
-                &mut report,
-            );
+            let lease = json!({"metadata": {"namespace": namespace, "name": "lock"}, "spec": spec});
+            check_leaders(&[Lease::from_value(lease).expect("a valid Lease")], &pods, &mut report);
             let subjects = Vec::from_iter(report.restarts.iter().map(|finding| finding.subject.as_str()));
             assert_eq!(subjects.join(" "), expected, "{spec}");
         }

@@ -4,12 +4,12 @@
 //! fields of the others.
 
 use anyhow::Result;
-use diagnosis::Json;
 use keelson_host::cluster::api::ApiClient;
 use migration_protocol::ApiResource;
 use serde_json::Value;
 
 use super::super::compare::{self, CopyTarget};
+use super::super::json::Json;
 use super::super::objects::{self, CRDS, Consistency, Snapshot};
 use super::super::report::{Report, abbreviated};
 

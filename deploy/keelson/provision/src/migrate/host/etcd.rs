@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use diagnosis::Json;
 use keelson_host::cluster::api::{ApiClient, ApiCredentials};
 use keelson_host::cluster::rollout::retry;
 use keelson_host::node::containerd::SOCKET;
@@ -14,6 +13,7 @@ use keelson_host::node::files;
 use keelson_host::node::host_state::MIGRATION_DIR;
 use keelson_host::system::{block_on, host, output, runtime};
 use migration_protocol::EtcdEntry;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::super::kubeadm::static_pod::{self, ETCD, StaticPod};
@@ -179,9 +179,8 @@ impl NewEtcd {
             (batch, entries) = entries.split_at(batch_length(entries));
             let puts = Vec::from_iter(batch.iter().map(|entry| json!({"requestPut": entry})));
             let response = client.create("/v3/kv/txn", &json!({"success": puts})).await;
-            revision = response.context("cannot write to etcd")?["header"]["revision"]
-                .text()
-                .parse()?;
+            let response: Transaction = serde_json::from_value(response.context("cannot write to etcd")?)?;
+            revision = response.header.revision.parse()?;
         }
         Ok(revision)
     }
@@ -208,6 +207,42 @@ impl NewEtcd {
     }
 }
 
+#[derive(Deserialize)]
+struct Transaction {
+    header: ResponseHeader,
+}
+
+#[derive(Deserialize)]
+struct ResponseHeader {
+    /// etcd writes 64-bit numbers as strings.
+    revision: String,
+}
+
+#[derive(Deserialize)]
+struct Membership {
+    #[serde(default)]
+    members: Vec<Member>,
+}
+
+/// etcd omits the fields that are empty or false.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Member {
+    /// Only passed back to etcd.
+    #[serde(rename = "ID")]
+    id: Value,
+    name: String,
+    #[serde(rename = "peerURLs")]
+    peer_urls: Vec<String>,
+    is_learner: bool,
+}
+
+impl Member {
+    fn peer_url(&self) -> &str {
+        self.peer_urls.first().map_or("", String::as_str)
+    }
+}
+
 /// At least one, for a list that is not empty.
 fn batch_length(entries: &[EtcdEntry]) -> usize {
     let mut bytes = 0;
@@ -229,32 +264,34 @@ pub fn join(node: &str, leader: IpAddr) -> Result<()> {
     let call = |operation: &str, request: Value| {
         let path = format!("/v3/cluster/member/{operation}");
         let response = block_on(retry(JOIN_TIMEOUT, async || client.create(&path, &request).await))?;
-        response.with_context(|| format!("etcd on {leader}: cannot {operation} members"))
+        let response = response.with_context(|| format!("etcd on {leader}: cannot {operation} members"))?;
+        serde_json::from_value::<Membership>(response)
+            .with_context(|| format!("etcd on {leader}: cannot read its members"))
     };
-    let own = |response: &Value| {
-        let mut members = response["members"].items().iter();
-        members.find(|member| member["peerURLs"][0] == peer_url).cloned()
+    let own = |response: &Membership| {
+        let mut members = response.members.iter();
+        members.find(|member| member.peer_url() == peer_url).cloned()
     };
     let mut membership = call("list", json!({}))?;
     // A member gets its name when it first starts.
-    if own(&membership).is_none_or(|member| member["name"].text().is_empty()) {
+    if own(&membership).is_none_or(|member| member.name.is_empty()) {
         static_pods::stop(node, &[ETCD], GRACE_PERIOD)?;
         move_data_aside(&data_dir()?)?;
         if own(&membership).is_none() {
             // As a learner, so that the leader keeps its quorum until this member has caught up.
             membership = call("add", json!({"peerURLs": [peer_url], "isLearner": true}))?;
         }
-        let members = membership["members"].items().iter().map(|member| {
-            let url = member["peerURLs"][0].text();
-            format!("{}={url}", if url == peer_url { name } else { member["name"].text() })
+        let members = membership.members.iter().map(|member| {
+            let url = member.peer_url();
+            format!("{}={url}", if url == peer_url { name } else { member.name.as_str() })
         });
         let path = static_pods::manifest_path(ETCD);
         let text = static_pod::with_initial_cluster(&daemon::text::read(&path)?, &Vec::from_iter(members).join(","))?;
         files::write_file(&path.to_string_lossy(), Some(&text), true)?;
     }
     static_pods::start(&[ETCD])?;
-    match own(&membership).filter(|member| member["isLearner"] == true) {
-        Some(learner) => call("promote", json!({"ID": learner["ID"]})).map(drop),
+    match own(&membership).filter(|member| member.is_learner) {
+        Some(learner) => call("promote", json!({"ID": learner.id})).map(drop),
         None => Ok(()),
     }
 }

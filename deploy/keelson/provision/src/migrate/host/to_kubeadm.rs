@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use diagnosis::Json;
 use keelson_api::names::PROXY_HEARTBEAT_PREFIX;
 use keelson_commands::member::MembershipClient;
 use keelson_commands::{backup, reset};
@@ -24,6 +23,7 @@ use time::OffsetDateTime;
 
 use super::super::compare::{self, CopyTarget};
 use super::super::converter;
+use super::super::json::Json;
 use super::super::kubeadm::static_pod::{CONTROL_PLANE_PODS, ETCD};
 use super::super::kubeadm::translate::COMPONENTS;
 use super::super::objects::{self, Consistency, Snapshot};

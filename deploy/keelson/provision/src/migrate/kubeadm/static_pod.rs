@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use diagnosis::Json;
 use serde_json::Value;
+
+use super::super::json::Json;
 
 pub const MANIFESTS_DIR: &str = "/etc/kubernetes/manifests";
 pub const ETCD: &str = "etcd";

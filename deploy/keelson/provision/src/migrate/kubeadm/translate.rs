@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
-use diagnosis::Json;
 use keelson_host::config::adopt::{self, DaemonSettings};
 use keelson_host::config::daemons::{API_SERVER, CONTROLLER_MANAGER, KUBELET, PROXY, SCHEDULER};
 use keelson_host::config::edit::ReadFile;
@@ -12,6 +11,7 @@ use keelson_host::node::containerd::{KUBEADM_KUBELET_CONFIG, SOCKET};
 use keelson_host::pki::CertificateInfo;
 use serde_json::{Value, json};
 
+use super::super::json::Json;
 use super::super::report::Report;
 use super::facts::KubeadmFacts;
 use super::flags::{API_SERVER_RULES, CONTROLLER_MANAGER_RULES, KUBELET_RULES, SCHEDULER_RULES};
