@@ -36,7 +36,11 @@ impl AcmeChallenges {
                 Some(host) => match challenge_tls_config(host, key_authorization) {
                     Ok(config) => drop(all.handshakes.insert(host.to_owned(), config)),
                     Err(error) => {
-                        tracing::warn!(host, %error, "cannot create the certificate for a TLS-ALPN-01 challenge")
+                        tracing::warn!(
+                            host,
+                            error = format!("{error:#}"),
+                            "cannot create the certificate for a TLS-ALPN-01 challenge"
+                        )
                     }
                 },
             }

@@ -62,7 +62,7 @@ impl Reporter {
             return Ok(());
         }
         let overrides = files::overrides(node, &files::applied()?.unwrap_or_default().config);
-        self.report.overrides = overrides.unwrap_or_else(|error| vec![error.to_string()]);
+        self.report.overrides = overrides.unwrap_or_else(|error| vec![format!("{error:#}")]);
         self.publish();
         self.annotate(&node.name)
     }

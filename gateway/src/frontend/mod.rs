@@ -303,7 +303,7 @@ impl SocketContext {
                     Err(error) => Err(error),
                 };
                 if let Err(error) = outcome {
-                    tracing::debug!(%peer, %error, "connection ended");
+                    tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
                 }
                 Ok::<_, std::io::Error>(())
             };

@@ -125,7 +125,7 @@ pub(super) async fn serve(endpoint: Endpoint, mut port_config: SocketContext) {
         tracker.spawn(async move {
             let peer = incoming.remote_address();
             if let Err(error) = own.serve_quic_connection(incoming, peer, slot).await {
-                tracing::debug!(%peer, %error, "connection ended");
+                tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
             }
         });
     }
@@ -177,7 +177,7 @@ impl SocketContext {
             let activity = activity.clone();
             daemon::spawn(async move {
                 if let Err(error) = handle_request(&proxy, &connection_info, &activity, resolver).await {
-                    tracing::debug!(%error, "HTTP/3 request failed");
+                    tracing::debug!(error = format!("{error:#}"), "HTTP/3 request failed");
                 }
             });
         }

@@ -218,7 +218,10 @@ impl VipAnnouncer {
     async fn tick(&mut self) {
         let mut candidates = self.candidates().await;
         if let Err(error) = self.check_links(&mut candidates).await {
-            tracing::debug!(%error, "cannot read the state of the node's links");
+            tracing::debug!(
+                error = crate::error_chain(&error),
+                "cannot read the state of the node's links"
+            );
         }
         let candidates = Arc::new(candidates);
         self.last_candidates = candidates.clone();

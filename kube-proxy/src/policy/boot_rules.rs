@@ -42,7 +42,10 @@ impl BootRules {
         if let Some(text) = &self.saved
             && let Err(error) = run_nft(text).await
         {
-            tracing::debug!(%error, "keeping the network policy rules of the previous run");
+            tracing::debug!(
+                error = crate::error_chain(&error),
+                "keeping the network policy rules of the previous run"
+            );
         }
     }
 

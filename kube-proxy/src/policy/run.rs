@@ -41,7 +41,10 @@ pub async fn run(
         closed.save(None);
         match run_nft(&super::remove(&supported_families())).await {
             Ok(()) => tracing::info!("nodeNetwork.networkPolicy is false: kube-proxy does not enforce NetworkPolicy"),
-            Err(error) => tracing::warn!(%error, "cannot remove the network policy rules"),
+            Err(error) => tracing::warn!(
+                error = crate::error_chain(&error),
+                "cannot remove the network policy rules"
+            ),
         }
         return;
     }

@@ -205,8 +205,8 @@ impl PodWorker {
         reason: &'static str,
         error: &dyn std::fmt::Display,
     ) -> ContainerStartError {
-        self.record_container_warning(&container.name, "Failed", &format!("Error: {error}"));
-        ContainerStartError(reason, error.to_string())
+        self.record_container_warning(&container.name, "Failed", &format!("Error: {error:#}"));
+        ContainerStartError(reason, format!("{error:#}"))
     }
 
     /// Adds the devices from ResourceClaims to those from plugins, and resolves their CDI names.

@@ -118,7 +118,7 @@ impl PodWorker {
         let usage = match usage {
             Ok(usage) => usage,
             Err(error) => {
-                tracing::debug!(%error, "cannot measure a pod's storage");
+                tracing::debug!(error = format!("{error:#}"), "cannot measure a pod's storage");
                 return false;
             }
         };

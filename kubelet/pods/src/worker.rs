@@ -571,7 +571,7 @@ impl PodWorker {
 
     /// Logs an error that may recur on every sync.
     pub(super) fn record_sync_error(&self, what: &str, error: &dyn std::fmt::Display) {
-        let text = format!("{}: {what}: {error}", format_pod(&self.pod));
+        let text = format!("{}: {what}: {error:#}", format_pod(&self.pod));
         self.failure_log.failed(&text);
     }
 

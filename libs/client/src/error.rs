@@ -10,9 +10,16 @@ pub enum Error {
     /// No API server could be reached, or the connection broke; whether a write took effect is unknown.
     #[error("API server not reached: {0}")]
     Transport(String),
-    /// The API server's response could not be decoded.
-    #[error("answer of the API server not understood")]
-    Decode(#[from] api::codec::Error),
+    /// The API server's response could not be decoded. The cause is in the message, since Events and conditions show
+    /// only that.
+    #[error("answer of the API server not understood: {0}")]
+    Decode(api::codec::Error),
+}
+
+impl From<api::codec::Error> for Error {
+    fn from(error: api::codec::Error) -> Self {
+        Self::Decode(error)
+    }
 }
 
 impl Error {

@@ -66,7 +66,8 @@ impl FailureLog {
     }
 
     pub fn failed(&self, error: &dyn Display) {
-        if self.record_failure(error) {
+        let error = format!("{error:#}");
+        if self.record_failure(&error) {
             tracing::warn!(%error, remedy = self.remedy, "{}", self.what);
         } else {
             tracing::debug!(%error, "{}", self.what);
@@ -75,7 +76,8 @@ impl FailureLog {
 
     /// Records a failure that the caller logs itself. Returns whether the error is new, and so deserves a warning.
     pub fn record_failure(&self, error: &dyn Display) -> bool {
-        let error = error.to_string();
+        // Without `#`, an anyhow error omits its causes.
+        let error = format!("{error:#}");
         let mut state = self.state.lock();
         let fails = state.fails.get_or_insert_with(|| FailureStreak {
             since: SystemTime::now(),

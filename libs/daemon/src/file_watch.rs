@@ -51,7 +51,7 @@ pub async fn reload_on_change<E: Display>(
                 tracing::info!(what, "reloaded");
             }
             Err(error) => {
-                let error = error.to_string();
+                let error = format!("{error:#}");
                 if error != last_error {
                     tracing::warn!(
                         error,

@@ -109,12 +109,7 @@ impl MetricsClient {
         let selector = selector.to_string();
         self.read(RESOURCE, &path, &[("labelSelector", &selector)])
             .await
-            .map_err(|error| {
-                format!(
-                    "unable to fetch metrics from resource metrics API: {}",
-                    error_message(&error)
-                )
-            })
+            .map_err(|error| format!("unable to fetch metrics from resource metrics API: {error}"))
     }
 
     async fn pods(&self, namespace: &str, selector: &Selector, metric: &MetricIdentifier) -> MetricResult {
@@ -179,7 +174,7 @@ impl MetricsClient {
             failed(if error.is_not_found() {
                 format!("no custom metrics API ({CUSTOM}) registered")
             } else {
-                error_message(&error)
+                error.to_string()
             })
         })?;
         let mut versions = found.preferred_version.iter().chain(&found.versions);
@@ -193,7 +188,7 @@ impl MetricsClient {
         };
         let query = [("labelSelector", selector), ("metricLabelSelector", &labels)];
         let list = self.read(CUSTOM, &path, &query).await;
-        list.map_err(|error| failed(error_message(&error)))
+        list.map_err(|error| failed(error.to_string()))
     }
 
     async fn external(&self, namespace: &str, metric: &MetricIdentifier) -> MetricResult {
@@ -208,12 +203,7 @@ impl MetricsClient {
         let list: ExternalMetricValueList = self
             .read(EXTERNAL, &path, &[("labelSelector", &labels)])
             .await
-            .map_err(|error| {
-                format!(
-                    "unable to fetch metrics from external metrics API: {}",
-                    error_message(&error)
-                )
-            })?;
+            .map_err(|error| format!("unable to fetch metrics from external metrics API: {error}"))?;
         list.total()
     }
 
@@ -258,14 +248,6 @@ impl MetricsClient {
             }
         }
         result
-    }
-}
-
-/// An error message that includes decoding details.
-fn error_message(error: &client::Error) -> String {
-    match error {
-        client::Error::Decode(why) => format!("{error}: {why}"),
-        error => error.to_string(),
     }
 }
 

@@ -187,14 +187,14 @@ impl Copier {
                 Ok(()) => {
                     json!({COPIED_AT_ANNOTATION: format!("{:.0}", jiff::Timestamp::now()), COPY_ERROR_ANNOTATION: null})
                 }
-                Err(error) => json!({COPY_ERROR_ANNOTATION: local_volumes::bounded_error(&error.to_string())}),
+                Err(error) => json!({COPY_ERROR_ANNOTATION: local_volumes::bounded_error(&format!("{error:#}"))}),
             };
             let patch = Patch::Merge(json!({"metadata": {"uid": volume.uid(), "annotations": annotations}}));
             let api = self.client.api::<PersistentVolume>();
             let reported = api.patch("", volume.name(), "status", &patch).await;
             match copied.and(reported.map_err(Into::into)) {
                 Ok(_) => return tracing::info!(volume = volume.name(), "copied a volume"),
-                Err(error) => failures.failed(&format!("{}: {error}", volume.name())),
+                Err(error) => failures.failed(&format!("{}: {error:#}", volume.name())),
             }
             cancel
                 .run_until_cancelled(tokio::time::sleep(backoff.next_delay()))

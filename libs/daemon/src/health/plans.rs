@@ -75,7 +75,7 @@ impl PlanLog {
         self.log.failed(error);
         let mut state = self.state.lock();
         let since = state.failure.take().map_or_else(Instant::now, |(since, _)| since);
-        state.failure = Some((since, error.to_string()));
+        state.failure = Some((since, format!("{error:#}")));
     }
 }
 

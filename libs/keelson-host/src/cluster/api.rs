@@ -374,7 +374,7 @@ impl ApiClient {
         let body = match body {
             Ok(body) => body.to_bytes(),
             Err(error) if error.is::<LengthLimitError>() => return Err(ResponseTooLarge.into()),
-            Err(error) => return Err(anyhow!("cannot read the response: {error}")),
+            Err(error) => return Err(anyhow!("cannot read the response: {:#}", anyhow!(error))),
         };
         ensure!(status.is_success(), status_error(status.as_u16(), &body));
         Ok(body)
