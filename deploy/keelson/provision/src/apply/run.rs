@@ -18,12 +18,25 @@ use keelson_host::node::ADMIN_KUBECONFIG;
 use keelson_host::pki;
 use keelson_host::system::output::{self, Progress};
 use keelson_host::system::retry::retry_for;
-use serde_json::Value;
+use serde::Deserialize;
 
 use crate::upgrade::cluster;
 
 use super::ApplyArguments;
 use super::plan::{self, Action, HostPlan, WantedRelease};
+
+/// The output of `keelson token create`.
+#[derive(Deserialize)]
+struct TokenReply {
+    join: Option<JoinToken>,
+}
+
+#[derive(Deserialize)]
+struct JoinToken {
+    server: String,
+    token: String,
+    ca: String,
+}
 
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -411,12 +424,10 @@ impl Run<'_> {
         if joining.is_empty() {
             return Ok(());
         }
-        let reply: Value = self
+        let reply: TokenReply = self
             .leader
             .query(&format!("keelson token create --output json --ttl 1h {role}"), "")?;
-        let [Some(server), Some(token), Some(ca)] =
-            ["server", "token", "ca"].map(|field| reply["join"][field].as_str())
-        else {
+        let Some(JoinToken { server, token, ca }) = &reply.join else {
             bail!("no join token was created");
         };
         let join = |target: &&Target<'_>| {
