@@ -1,7 +1,9 @@
 //! The cluster's record of its daily backups, which the backup service writes to a ConfigMap.
 
+use api::core::v1::ConfigMap;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::Value;
+
+use crate::fields::entry;
 
 /// Daily backups count as stopped if the last one is older than this.
 const MAX_BACKUP_AGE: SignedDuration = SignedDuration::from_hours(48);
@@ -20,8 +22,8 @@ pub struct BackupRecord {
 }
 
 impl BackupRecord {
-    pub fn from_config_map(map: &Value) -> Self {
-        let text = |key: &str| map["data"][key].as_str().unwrap_or_default().to_owned();
+    pub fn from_config_map(map: &ConfigMap) -> Self {
+        let text = |key: &str| entry(&map.data, key).cloned().unwrap_or_default();
         Self {
             machine: text("machine"),
             directory: text("folder"),
@@ -72,6 +74,7 @@ impl BackupRecord {
 
 #[cfg(test)]
 mod tests {
+    use api::Object as _;
     use serde_json::json;
 
     use super::*;
@@ -108,6 +111,7 @@ mod tests {
             ("", "(last backup: none);", true),
         ] {
             let map = json!({"data": {"machine": "alpha", "folder": "/srv", "taken": taken, "problem": "disk full", "problemAfter": "2026-03-04T00:00:00Z"}});
+            let map = ConfigMap::from_value(map).expect("a ConfigMap");
             let (text, is_problem) = BackupRecord::from_config_map(&map).describe(now);
             assert!(text.contains(expected), "{text}");
             assert_eq!(is_problem, expects_problem, "{taken}");

@@ -2,20 +2,26 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use api::Object;
+use api::core::v1::{ConfigMap, Node, Secret};
+use api::networking::v1::{Ingress, IngressTLS};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt, stream};
 use jiff::Timestamp;
 use keelson_api::names::ACME_SERVER_ANNOTATION;
-use serde_json::Value;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
+use crate::conditions::HasConditions;
+use crate::fields::{HasSpec, HasStatus, entry, items, text};
 use crate::findings::Findings;
-use crate::json::{Json, listed};
+use crate::object::{AnyObject, View};
 use crate::report::shortened;
 use crate::snapshot::{INGRESSES, NODES, WEBHOOKS};
 use crate::source::{CONCURRENCY, Collection, Reader};
+use crate::text::listed;
+use crate::views::WebhookConfiguration;
 use crate::{Component, FixAction, Health, ObjectRef, Problem, ReadError, Scope, is_plain_name};
 
 const DAY: i64 = 86_400;
@@ -33,27 +39,24 @@ fn remaining(pem: &[u8], now: Timestamp) -> impl Iterator<Item = i64> {
         .filter_map(move |block| Some(block.parse_x509().ok()?.validity().not_after.timestamp() - now.as_second()))
 }
 
-fn decoded(field: &Value) -> Vec<u8> {
-    STANDARD.decode(field.text()).unwrap_or_default()
+fn certificate_pem(secret: &Secret) -> &[u8] {
+    entry(&secret.data, "tls.crt").map_or(&[], |bytes| bytes.0.as_slice())
 }
 
 /// A short-lived certificate that is renewed automatically is only a problem once its renewal is overdue.
-fn secret_notice(secret: &Value) -> i64 {
-    let annotations = &secret["metadata"]["annotations"];
-    if !ISSUER_ANNOTATIONS.iter().any(|key| annotations[key].is_string()) {
+fn secret_notice(secret: &Secret) -> i64 {
+    if !ISSUER_ANNOTATIONS.iter().any(|key| secret.annotation(key).is_some()) {
         return NOTICE;
     }
-    let lifetime = Pem::iter_from_buffer(&decoded(&secret["data"]["tls.crt"]))
-        .next()
-        .and_then(|block| {
-            let block = block.ok()?;
-            let leaf = block.parse_x509().ok()?;
-            Some(leaf.validity().not_after.timestamp() - leaf.validity().not_before.timestamp())
-        });
+    let lifetime = Pem::iter_from_buffer(certificate_pem(secret)).next().and_then(|block| {
+        let block = block.ok()?;
+        let leaf = block.parse_x509().ok()?;
+        Some(leaf.validity().not_after.timestamp() - leaf.validity().not_before.timestamp())
+    });
     lifetime.map_or(NOTICE, |seconds| NOTICE.min(seconds / 4))
 }
 
-fn expiring(object: &Value, what: &str, seconds: Option<i64>, notice: i64) -> Option<Problem> {
+fn expiring(object: &dyn AnyObject, what: &str, seconds: Option<i64>, notice: i64) -> Option<Problem> {
     let seconds = seconds.filter(|seconds| *seconds < notice)?;
     let when = match seconds {
         ..=0 => "has expired".to_owned(),
@@ -67,7 +70,7 @@ fn expiring(object: &Value, what: &str, seconds: Option<i64>, notice: i64) -> Op
             format!("has {what} that {when}"),
         )
         .critical_if(seconds < 3 * DAY)
-        .about(object),
+        .about(object.meta()),
     )
 }
 
@@ -83,10 +86,8 @@ fn validity(name: &'static str, seconds: i64, notice: i64, now: Timestamp) -> Co
 }
 
 /// The DNS names of a Secret's first certificate, or `None` if it has no certificate.
-fn dns_names(secret: &Value) -> Option<BTreeSet<String>> {
-    let block = Pem::iter_from_buffer(&decoded(&secret["data"]["tls.crt"]))
-        .next()?
-        .ok()?;
+fn dns_names(secret: &Secret) -> Option<BTreeSet<String>> {
+    let block = Pem::iter_from_buffer(certificate_pem(secret)).next()?.ok()?;
     let leaf = block.parse_x509().ok()?;
     let mut names = BTreeSet::new();
     if let Some(extension) = leaf.subject_alternative_name().ok()? {
@@ -100,17 +101,13 @@ fn dns_names(secret: &Value) -> Option<BTreeSet<String>> {
 }
 
 /// The problem of an entry of an Ingress's `tls` whose certificate has these names.
-fn wrong_names(ingress: &Value, tls: &Value, names: &BTreeSet<String>) -> Option<Problem> {
+fn wrong_names(ingress: &Ingress, tls: &IngressTLS, names: &BTreeSet<String>) -> Option<Problem> {
     let is_covered = |host: &str| {
         let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
         names.contains(host) || wildcard.is_some_and(|wildcard| names.contains(&wildcard))
     };
-    let host = tls["hosts"]
-        .items()
-        .iter()
-        .map(Json::text)
-        .find(|host| !is_covered(host))?;
-    let secret = ObjectRef::core("Secret", ingress.namespace(), tls["secretName"].text());
+    let host = items(&tls.hosts).iter().find(|host| !is_covered(host))?;
+    let secret = ObjectRef::core("Secret", ingress.namespace(), text(&tls.secret_name));
     let summary = format!("has a certificate that is not valid for {host}");
     Some(
         Problem::critical(ObjectRef::of(ingress), "CertificateMismatch", summary)
@@ -129,11 +126,13 @@ pub(crate) async fn check(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp
         return;
     }
     for collection in WEBHOOKS {
-        for configuration in reader.list(collection).await.unwrap_or_default() {
-            let bundles = configuration["webhooks"]
-                .items()
-                .iter()
-                .map(|webhook| decoded(&webhook["clientConfig"]["caBundle"]));
+        let configurations = reader.list::<View<WebhookConfiguration>>(collection).await;
+        for configuration in configurations.unwrap_or_default() {
+            let bundles = items(&configuration.body.webhooks).iter().map(|webhook| {
+                STANDARD
+                    .decode(text(&webhook.client_config.ca_bundle))
+                    .unwrap_or_default()
+            });
             if let Some(problem) = expiring(
                 &configuration,
                 "a CA bundle",
@@ -149,11 +148,11 @@ pub(crate) async fn check(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp
 
 pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, findings: &mut Findings) {
     match reader
-        .object("/api/v1/namespaces/kube-system/configmaps/kube-root-ca.crt")
+        .object::<ConfigMap>("/api/v1/namespaces/kube-system/configmaps/kube-root-ca.crt")
         .await
     {
         Ok(map) => {
-            let seconds = remaining(map["data"]["ca.crt"].text().as_bytes(), now).min();
+            let seconds = remaining(entry(&map.data, "ca.crt").map_or("", String::as_str).as_bytes(), now).min();
             findings
                 .components
                 .extend(seconds.map(|seconds| validity("cluster CA", seconds, CA_NOTICE, now)));
@@ -164,8 +163,8 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
         Err(error) => reader.failed("the cluster CA", &error),
     }
     let mut requests = Vec::new();
-    for node in reader.list(NODES).await.unwrap_or_default() {
-        if node.condition("Ready")["status"] == "True" && scope.contains(&ObjectRef::of(&node)) {
+    for node in reader.list::<Node>(NODES).await.unwrap_or_default() {
+        if node.condition("Ready").status == "True" && scope.contains(&ObjectRef::of(&node)) {
             requests.push(async move {
                 let path = format!("/api/v1/nodes/{}/proxy/metrics", node.name());
                 let metrics = reader.proxied(&path, 5).await;
@@ -179,7 +178,7 @@ pub(crate) async fn check_cluster(reader: &Reader<'_>, scope: &Scope<'_>, now: T
         let certificates = certificates.inspect_err(|error| {
             reader.failed("node certificates", error);
             // Other failures are those of the caller or the API server, not of this node.
-            let has_address = !node["status"]["addresses"].items().is_empty();
+            let has_address = !items(&node.status().addresses).is_empty();
             if has_address && (error.is_timeout() || matches!(error.code, 500 | 502 | 503)) {
                 let problem = unreachable_kubelet(&node, error);
                 mark_kubelet_failing(&problem, findings);
@@ -209,7 +208,7 @@ fn mark_kubelet_failing(problem: &Problem, findings: &mut Findings) {
     }
 }
 
-fn unreachable_kubelet(node: &Value, error: &ReadError) -> Problem {
+fn unreachable_kubelet(node: &Node, error: &ReadError) -> Problem {
     Problem::warning(
         ObjectRef::of(node),
         "KubeletUnreachable",
@@ -247,15 +246,14 @@ fn kubelet_certificates(metrics: &str) -> Option<KubeletCertificates> {
 }
 
 async fn secrets(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, findings: &mut Findings) {
-    let collection =
-        Collection::namespaced("v1", "Secret", "secrets").filtered("fieldSelector=type%3Dkubernetes.io/tls");
-    let Some(secrets) = reader.list(collection).await else {
+    let collection = Collection::of::<Secret>().filtered("fieldSelector=type%3Dkubernetes.io/tls");
+    let Some(secrets) = reader.list::<Secret>(collection).await else {
         return;
     };
     let mut names_by_secret = HashMap::new();
     for secret in &secrets {
         let reference = ObjectRef::of(secret);
-        let seconds = remaining(&decoded(&secret["data"]["tls.crt"]), now).min();
+        let seconds = remaining(certificate_pem(secret), now).min();
         let names = dns_names(secret);
         if let (Some(seconds), Some(names)) = (seconds, &names)
             && scope.object.is_some()
@@ -277,20 +275,16 @@ async fn secrets(reader: &Reader<'_>, scope: &Scope<'_>, now: Timestamp, finding
         }
     }
     let mut seen: HashSet<ObjectRef> = secrets.iter().map(ObjectRef::of).collect();
-    for ingress in reader.list(INGRESSES).await.unwrap_or_default() {
-        for tls in ingress["spec"]["tls"].items() {
-            let secret = ObjectRef::core("Secret", ingress.namespace(), tls["secretName"].text());
+    for ingress in reader.list::<Ingress>(INGRESSES).await.unwrap_or_default() {
+        for tls in items(&ingress.spec().tls) {
+            let secret = ObjectRef::core("Secret", ingress.namespace(), text(&tls.secret_name));
             // It may exist with another type.
             if !secret.name.is_empty() && is_plain_name(&secret.name) && seen.insert(secret.clone()) {
                 let lookup = match seen.len() - secrets.len() > MAX_SECRET_LOOKUPS {
                     true => Err(ReadError::other("too many are missing or have another type")),
                     false => {
-                        reader
-                            .object(&format!(
-                                "/api/v1/namespaces/{}/secrets/{}",
-                                secret.namespace, secret.name
-                            ))
-                            .await
+                        let path = format!("/api/v1/namespaces/{}/secrets/{}", secret.namespace, secret.name);
+                        reader.json(&path, "application/json").await
                     }
                 };
                 match lookup {
@@ -349,7 +343,7 @@ mod tests {
             let pem = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
             let secret =
                 json!({"metadata": {"annotations": {annotation: ""}}, "data": {"tls.crt": STANDARD.encode(pem)}});
-            assert_eq!(secret_notice(&secret), days * DAY);
+            assert_eq!(secret_notice(&Secret::from_value(secret).unwrap()), days * DAY);
         }
     }
 }

@@ -1,13 +1,18 @@
 //! The API server, scheduler and controller manager of each control-plane node.
 
+use api::Object;
+use api::coordination::v1::Lease;
+use api::core::v1::{Node, Service};
+use api::meta::IntOrString;
 use futures_util::future::join_all;
 use jiff::Timestamp;
-use serde_json::Value;
 
+use crate::fields::{HasSpec, age, items};
 use crate::findings::Findings;
-use crate::json::{Json, listed};
+use crate::heartbeats::{duration, renewed};
 use crate::snapshot::NODES;
 use crate::source::Reader;
+use crate::text::listed;
 use crate::{Component, FixAction, Health, ObjectRef, Problem, UnitState};
 
 const ELECTED_DAEMONS: [(&str, u16, &str); 2] = [
@@ -18,34 +23,39 @@ const ELECTED_DAEMONS: [(&str, u16, &str); 2] = [
 pub(crate) async fn check(reader: &Reader<'_>, now: Timestamp, findings: &mut Findings) {
     for (daemon, ..) in ELECTED_DAEMONS {
         match reader
-            .object(&format!(
+            .object::<Lease>(&format!(
                 "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{daemon}"
             ))
             .await
         {
-            Ok(lease)
-                if lease["spec"]["renewTime"].age(now) > 2 * lease["spec"]["leaseDurationSeconds"].number().max(15) =>
-            {
-                findings.add(
-                    Problem::critical(
-                        ObjectRef::of(&lease),
-                        "NoLeader",
-                        format!("has expired: no {daemon} is active"),
-                    )
-                    .remedy(format!("Run `systemctl status {daemon}` on the control-plane nodes.")),
+            Ok(lease) if age(renewed(&lease), now) > 2 * duration(&lease).max(15) => findings.add(
+                Problem::critical(
+                    ObjectRef::of(&lease),
+                    "NoLeader",
+                    format!("has expired: no {daemon} is active"),
                 )
-            }
+                .remedy(format!("Run `systemctl status {daemon}` on the control-plane nodes.")),
+            ),
             // Without leader election there is no Lease.
             Err(error) if error.code != 404 => reader.failed(daemon, &error),
             _ => {}
         }
     }
-    let port = match reader.object("/api/v1/namespaces/default/services/kubernetes").await {
-        Ok(service) => service["spec"]["ports"][0]["targetPort"].number(),
+    let port = match reader
+        .object::<Service>("/api/v1/namespaces/default/services/kubernetes")
+        .await
+    {
+        Ok(service) => match items(&service.spec().ports)
+            .first()
+            .and_then(|port| port.target_port.as_ref())
+        {
+            Some(IntOrString::Int(number)) => *number,
+            _ => 0,
+        },
         Err(error) => return reader.failed("API servers", &error),
     };
     let nodes = reader
-        .list(NODES.filtered("labelSelector=node-role.kubernetes.io/control-plane"))
+        .list::<Node>(NODES.filtered("labelSelector=node-role.kubernetes.io/control-plane"))
         .await
         .unwrap_or_default();
     let mut requests = Vec::new();
@@ -89,7 +99,7 @@ pub(crate) async fn check(reader: &Reader<'_>, now: Timestamp, findings: &mut Fi
 /// A Lease shows only the leader, so the daemon is also probed on each node whose API server is up.
 async fn candidates(
     reader: &Reader<'_>,
-    nodes: &[&Value],
+    nodes: &[&Node],
     (daemon, port, reason): (&'static str, u16, &'static str),
     findings: &mut Findings,
 ) {
@@ -101,7 +111,7 @@ async fn candidates(
     let results = join_all(requests).await;
     // If none responds, they listen on loopback, as in a hardened cluster.
     let is_exposed = results.iter().any(Result::is_ok);
-    for (result, node) in results.iter().zip(nodes) {
+    for (result, node) in results.iter().zip(nodes.iter().copied()) {
         let state = UnitState::of(daemon, node);
         let warning = |reason, summary: &str| {
             Problem::warning(ObjectRef::of(node), reason, format!("has a {daemon} that {summary}"))

@@ -1,5 +1,6 @@
 //! The datastore's size and backups.
 
+use api::core::v1::ConfigMap;
 use jiff::Timestamp;
 
 use crate::findings::Findings;
@@ -47,7 +48,7 @@ async fn usage(reader: &Reader<'_>, findings: &mut Findings) {
 
 async fn backups(reader: &Reader<'_>, now: Timestamp, findings: &mut Findings) {
     let record = match reader
-        .object("/api/v1/namespaces/kube-system/configmaps/keelson-backups")
+        .object::<ConfigMap>("/api/v1/namespaces/kube-system/configmaps/keelson-backups")
         .await
     {
         Ok(map) => BackupRecord::from_config_map(&map),

@@ -135,5 +135,5 @@ async fn routes_cannot_spend_the_budget_of_another_namespace() {
     let snapshot = Snapshot::read(&Reader::new(&api, ""), Timestamp::now()).await;
     let (findings, _) = rules::evaluate(&snapshot);
     assert!(!snapshot.budgets.is_exhausted("other"));
-    assert!(findings.involves(&crate::ObjectRef::of(snapshot.all("HTTPRoute").next().unwrap())));
+    assert!(findings.involves(&crate::ObjectRef::of(snapshot.routes().next().unwrap())));
 }

@@ -4,22 +4,26 @@
 //! snapshot. They decide from the state of objects; an event only explains a problem that the state shows, except
 //! for the warnings of the gateway and kube-proxy, which no state has.
 //!
-//! Objects are read as JSON values, because this crate also runs in kube-apiserver, which links no typed decoders.
-//! Those of the 23 built-in kinds that it reads are 2.7 MB of optimized code.
+//! Each object is decoded once, as it is read: into its type if `api` has a decoder for its kind, and otherwise into a
+//! view with the fields that the rules read. Events and healthy pods are too many to keep whole, so they have views too.
 
 mod backups;
 mod budget;
 mod certificates;
 mod command;
+mod conditions;
 mod control_plane;
 mod custom;
 mod datastore;
+pub mod discovery;
+mod fields;
 mod findings;
 #[cfg(test)]
 mod growth_tests;
 mod heartbeats;
 mod json;
 mod memory;
+mod object;
 mod pod;
 mod ports;
 mod report;
@@ -27,8 +31,11 @@ mod rules;
 mod selector;
 mod snapshot;
 mod source;
+mod text;
 mod unit_states;
+mod views;
 mod volumes;
+mod workload;
 
 use jiff::Timestamp;
 

@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::LazyLock;
 
+use api::Object as _;
+use api::core::v1 as core_v1;
+use api::meta::{IntOrString, LabelSelector, LabelSelectorRequirement};
 use serde::Deserialize;
+use serde::de::Error as _;
 use serde_json::Value;
 
 use crate::ObjectRef;
 use crate::budget::StepBudget;
-use crate::json::Json;
+use crate::fields::{items, pairs};
 use crate::memory::{list_bytes, map_bytes, text_bytes, value_bytes};
-use crate::source::parse_trimmed;
+use crate::selector::satisfies;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -18,9 +23,12 @@ pub(crate) struct Pod {
     pub metadata: Metadata,
     pub spec: Spec,
     pub status: Status,
-    /// The whole object, or null for a healthy pod.
+    /// `None` for a healthy pod.
     #[serde(skip)]
-    pub full: Value,
+    full: Option<Box<core_v1::Pod>>,
+    /// An estimate of the memory of `full`.
+    #[serde(skip)]
+    full_bytes: usize,
     /// The budget of its namespace.
     #[serde(skip)]
     pub budget: StepBudget,
@@ -72,7 +80,7 @@ struct Probe {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ProbeTarget {
-    port: Value,
+    port: Option<IntOrString>,
     host: String,
 }
 
@@ -80,7 +88,7 @@ struct ProbeTarget {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Port {
     pub name: String,
-    pub container_port: i64,
+    pub container_port: i32,
 }
 
 #[derive(Default, Deserialize)]
@@ -123,18 +131,46 @@ impl Container {
 }
 
 impl Pod {
-    pub fn parse(text: &str) -> serde_json::Result<Self> {
-        let mut pod: Self = serde_json::from_str(text)?;
-        let mut containers = pod
-            .status
-            .container_statuses
-            .iter()
-            .chain(&pod.status.init_container_statuses);
-        let is_stable = pod.is_ready() && containers.all(|container| container.restart_count < 2);
-        if pod.metadata.deletion_timestamp.is_some() || !(is_stable || pod.status.phase == "Succeeded") {
-            pod.full = parse_trimmed(text)?;
+    /// Whether the rules need the whole object.
+    pub fn may_be_unhealthy(&self) -> bool {
+        let status = &self.status;
+        let mut containers = status.container_statuses.iter().chain(&status.init_container_statuses);
+        let is_stable = self.is_ready() && containers.all(|container| container.restart_count < 2);
+        self.metadata.deletion_timestamp.is_some() || !(is_stable || status.phase == "Succeeded")
+    }
+
+    pub fn keep_full(&mut self, object: Value) -> serde_json::Result<()> {
+        let mut bytes = value_bytes(&object);
+        let mut full = core_v1::Pod::from_value(object).map_err(serde_json::Error::custom)?;
+        // A typed volume or container has room for all of its optional fields, and can be larger than its JSON.
+        if let Some(spec) = &mut full.spec {
+            if let Some(volumes) = &mut spec.volumes {
+                volumes.retain(|volume| volume.persistent_volume_claim.is_some());
+                volumes.shrink_to_fit();
+                bytes += list_bytes(volumes);
+            }
+            spec.ephemeral_containers = None;
+            bytes += list_bytes(&spec.containers) + spec.init_containers.as_ref().map_or(0, list_bytes);
         }
-        Ok(pod)
+        self.full = Some(Box::new(full));
+        self.full_bytes = bytes;
+        Ok(())
+    }
+
+    pub fn has_full(&self) -> bool {
+        self.full.is_some()
+    }
+
+    /// The object, whose only volumes are its claims. Empty for a healthy pod.
+    pub fn full(&self) -> &core_v1::Pod {
+        static EMPTY: LazyLock<core_v1::Pod> = LazyLock::new(core_v1::Pod::default);
+        self.full.as_deref().unwrap_or(&EMPTY)
+    }
+
+    /// The names of its claims. Empty for a healthy pod.
+    pub fn claims(&self) -> impl Iterator<Item = &str> {
+        let volumes = self.full().spec.iter().flat_map(|spec| items(&spec.volumes));
+        volumes.filter_map(|volume| Some(volume.persistent_volume_claim.as_ref()?.claim_name.as_str()))
     }
 
     /// An estimate of its memory.
@@ -167,7 +203,7 @@ impl Pod {
             + list_bytes(&status.conditions)
             + list_bytes(&status.container_statuses)
             + list_bytes(&status.init_container_statuses)
-            + value_bytes(&self.full)
+            + self.full_bytes
     }
 
     pub fn is_ready(&self) -> bool {
@@ -215,35 +251,37 @@ impl Pod {
     }
 
     /// The number of a port that is given by number or by name.
-    pub fn resolve_port(&self, port: &Value) -> Option<i64> {
-        port.as_i64()
-            .or_else(|| self.ports().find(|own| *port == own.name).map(|own| own.container_port))
+    pub fn resolve_port(&self, port: Option<&IntOrString>) -> Option<i32> {
+        match port? {
+            IntOrString::Int(number) => Some(*number),
+            IntOrString::String(name) => self.ports().find(|own| own.name == *name).map(|own| own.container_port),
+        }
     }
 
     /// Whether a readiness probe connects to this port at the pod's address.
-    pub fn probes_port(&self, port: i64) -> bool {
+    pub fn probes_port(&self, port: i32) -> bool {
         let containers = self.spec.containers.iter().chain(&self.spec.init_containers);
         containers
             .take_while(|_| self.budget.spend(1))
             .filter_map(|container| container.readiness_probe.http_get.as_ref())
-            .any(|target| target.host.is_empty() && self.resolve_port(&target.port) == Some(port))
+            .any(|target| target.host.is_empty() && self.resolve_port(target.port.as_ref()) == Some(port))
     }
 
-    pub fn has_labels(&self, labels: &[(&str, &str)]) -> bool {
+    pub fn has_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         labels
             .iter()
-            .all(|(key, value)| self.budget.spend(1) && self.metadata.labels.get(*key).is_some_and(|own| own == value))
+            .all(|(key, value)| self.budget.spend(1) && self.metadata.labels.get(key) == Some(value))
     }
 
-    /// Whether a LabelSelector selects this pod.
-    pub fn matches(&self, selector: &Value) -> bool {
-        let holds = |expression: &Value| {
-            let value = self.metadata.labels.get(expression["key"].text());
-            self.budget.spend(1 + expression["values"].items().len())
-                && crate::selector::satisfies(expression, value.map(String::as_str))
+    /// A missing selector selects every pod.
+    pub fn matches(&self, selector: Option<&LabelSelector>) -> bool {
+        let holds = |wanted: &LabelSelectorRequirement| {
+            let value = self.metadata.labels.get(&wanted.key).map(String::as_str);
+            let values = items(&wanted.values);
+            self.budget.spend(1 + values.len()) && satisfies(&wanted.operator, values, value)
         };
-        let mut labels = selector["matchLabels"].as_object().into_iter().flatten();
-        labels.all(|(key, value)| self.has_labels(&[(key, value.text())]))
-            && selector["matchExpressions"].items().iter().all(holds)
+        selector.is_none_or(|selector| {
+            self.has_labels(pairs(&selector.match_labels)) && items(&selector.match_expressions).iter().all(holds)
+        })
     }
 }

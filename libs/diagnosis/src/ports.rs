@@ -12,7 +12,7 @@ const UNCHECKED: &str = "backend ports without a readiness probe";
 
 pub(crate) struct SuspectPort {
     pub pod: ObjectRef,
-    pub port: i64,
+    pub port: i32,
     /// The pod declares ports, but not this one.
     pub is_likely_wrong: bool,
     /// What to report if the pod refuses the connection.

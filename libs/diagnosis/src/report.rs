@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use api::meta::ObjectMeta;
+use jiff::Timestamp;
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::VolumeSummary;
-use crate::json::Json;
+use crate::conditions::Condition;
+use crate::fields::entry;
+use crate::object::AnyObject;
 
 /// Messages are written by tenants and can have any length.
 const MAX_TEXT_CHARS: usize = 600;
@@ -68,8 +71,8 @@ impl Component {
         }
     }
 
-    pub(crate) fn of(mut self, object: &Value) -> Self {
-        self.object = Some(ObjectRef::of(object));
+    pub(crate) fn of(mut self, object: &dyn AnyObject) -> Self {
+        self.object = Some(object.reference());
         self
     }
 }
@@ -125,13 +128,8 @@ impl ObjectRef {
         Self::new("keelson.dev/v1", "Cluster", "", part)
     }
 
-    pub(crate) fn of(object: &Value) -> Self {
-        Self::new(
-            object["apiVersion"].text(),
-            object["kind"].text(),
-            object.namespace(),
-            object.name(),
-        )
+    pub(crate) fn of(object: &(impl AnyObject + ?Sized)) -> Self {
+        object.reference()
     }
 }
 
@@ -241,21 +239,24 @@ impl Problem {
     }
 
     /// Takes the detail and the time from a condition.
-    pub(crate) fn condition(self, condition: &Value) -> Self {
-        self.since(&condition["lastTransitionTime"])
-            .detail(condition["message"].text())
+    pub(crate) fn condition(self, condition: Condition<'_>) -> Self {
+        self.since_time(condition.since).detail(condition.message)
     }
 
-    pub(crate) fn since(mut self, time: &Value) -> Self {
-        self.since = shortened(time.text());
+    pub(crate) fn since_time(self, time: Option<Timestamp>) -> Self {
+        self.since(&time.map(|time| time.to_string()).unwrap_or_default())
+    }
+
+    pub(crate) fn since(mut self, time: &str) -> Self {
+        self.since = shortened(time);
         self
     }
 
     /// Reads the acknowledgements of the problem's object. A node can annotate its own Node, so only objects in a
     /// namespace have any.
-    pub(crate) fn about(mut self, object: &Value) -> Self {
-        if !self.object.namespace.is_empty() && object.is_object() {
-            let reasons = object["metadata"]["annotations"][ACKNOWLEDGED_ANNOTATION].text();
+    pub(crate) fn about(mut self, metadata: &ObjectMeta) -> Self {
+        if !self.object.namespace.is_empty() {
+            let reasons = entry(&metadata.annotations, ACKNOWLEDGED_ANNOTATION).map_or("", String::as_str);
             self.is_acknowledged = Some(reasons.split(',').take(100).any(|reason| reason.trim() == self.reason));
         }
         self

@@ -1,79 +1,90 @@
 //! The objects that the rules look at.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
+use api::Object;
+use api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use api::autoscaling::v2::HorizontalPodAutoscaler;
+use api::batch::v1::{CronJob, Job};
+use api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Service};
+use api::discovery::v1::EndpointSlice;
+use api::networking::v1::{Ingress, IngressClass, NetworkPolicy};
+use api::policy::v1::PodDisruptionBudget;
+use api::storage::v1::StorageClass;
 use futures_util::{StreamExt, stream};
 use jiff::Timestamp;
 use keelson_api::names::CONNECTION_DENIED_REASON;
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::budget::{Budgets, StepBudget};
+use crate::fields::{HasSpec, age, text, time};
 use crate::heartbeats::Heartbeats;
-use crate::json::Json;
-use crate::memory::{KeptList, text_bytes, value_bytes};
+use crate::memory::{KeptList, text_bytes};
+use crate::object::{AnyObject, View, downcast};
 use crate::pod::Pod;
 use crate::report::shortened;
-use crate::source::{CONCURRENCY, Collection, Reader, TOO_LARGE};
+use crate::source::{CONCURRENCY, Collection, Loaded, Reader, parse_trimmed};
+use crate::views::{ApiService, Gateway, GatewayClass, Route, WebhookConfiguration};
 use crate::{GATEWAY, ObjectRef};
 
-const NETWORKING: &str = "networking.k8s.io/v1";
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 const ADMISSION: &str = "admissionregistration.k8s.io/v1";
 
-pub(crate) const NODES: Collection<'_> = Collection::cluster("v1", "Node", "nodes");
-pub(crate) const INGRESSES: Collection<'_> = Collection::namespaced(NETWORKING, "Ingress", "ingresses");
+pub(crate) const NODES: Collection<'_> = Collection::of::<Node>();
+pub(crate) const INGRESSES: Collection<'_> = Collection::of::<Ingress>();
 const PODS: Collection<'_> = Collection::namespaced("v1", "Pod", "pods");
-const CLAIMS: Collection<'_> = Collection::namespaced("v1", "PersistentVolumeClaim", "persistentvolumeclaims");
-const VOLUMES: Collection<'_> = Collection::cluster("v1", "PersistentVolume", "persistentvolumes");
+const CLAIMS: Collection<'_> = Collection::of::<PersistentVolumeClaim>();
+const VOLUMES: Collection<'_> = Collection::of::<PersistentVolume>();
 pub(crate) const WEBHOOKS: [Collection<'_>; 2] = [
     Collection::cluster(
         ADMISSION,
         "ValidatingWebhookConfiguration",
         "validatingwebhookconfigurations",
-    ),
+    )
+    .viewed_as::<WebhookConfiguration>(),
     Collection::cluster(
         ADMISSION,
         "MutatingWebhookConfiguration",
         "mutatingwebhookconfigurations",
-    ),
+    )
+    .viewed_as::<WebhookConfiguration>(),
 ];
 
 /// The classes show whether the gateway is turned on.
 const FOR_NODES: &[Collection<'_>] = &[
     NODES,
-    Collection::cluster(NETWORKING, "IngressClass", "ingressclasses"),
-    Collection::cluster(GATEWAY_API, "GatewayClass", "gatewayclasses"),
+    Collection::of::<IngressClass>(),
+    Collection::cluster(GATEWAY_API, "GatewayClass", "gatewayclasses").viewed_as::<GatewayClass>(),
 ];
 
 const ALWAYS: &[Collection<'_>] = &[
     INGRESSES,
-    Collection::cluster("storage.k8s.io/v1", "StorageClass", "storageclasses"),
-    Collection::namespaced("apps/v1", "Deployment", "deployments"),
+    Collection::of::<StorageClass>(),
+    Collection::of::<Deployment>(),
     // A Deployment repeats the failures of its ReplicaSets.
-    Collection::namespaced("apps/v1", "ReplicaSet", "replicasets").filtered("labelSelector=%21pod-template-hash"),
-    Collection::namespaced("apps/v1", "StatefulSet", "statefulsets"),
-    Collection::namespaced("apps/v1", "DaemonSet", "daemonsets"),
-    Collection::namespaced("batch/v1", "Job", "jobs"),
-    Collection::namespaced("batch/v1", "CronJob", "cronjobs"),
-    Collection::namespaced("v1", "Service", "services"),
+    Collection::of::<ReplicaSet>().filtered("labelSelector=%21pod-template-hash"),
+    Collection::of::<StatefulSet>(),
+    Collection::of::<DaemonSet>(),
+    Collection::of::<Job>(),
+    Collection::of::<CronJob>(),
+    Collection::of::<Service>(),
     // The endpoints of a Service with a selector follow from the pods.
-    Collection::namespaced("discovery.k8s.io/v1", "EndpointSlice", "endpointslices")
+    Collection::of::<EndpointSlice>()
         .filtered("labelSelector=endpointslice.kubernetes.io/managed-by%21%3Dendpointslice-controller.k8s.io"),
     CLAIMS,
-    Collection::namespaced(NETWORKING, "NetworkPolicy", "networkpolicies"),
-    Collection::namespaced(GATEWAY_API, "Gateway", "gateways"),
-    Collection::namespaced(GATEWAY_API, "HTTPRoute", "httproutes"),
-    Collection::namespaced(GATEWAY_API, "GRPCRoute", "grpcroutes"),
-    Collection::namespaced("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets"),
-    Collection::namespaced("autoscaling/v2", "HorizontalPodAutoscaler", "horizontalpodautoscalers"),
+    Collection::of::<NetworkPolicy>(),
+    Collection::namespaced(GATEWAY_API, "Gateway", "gateways").viewed_as::<Gateway>(),
+    Collection::namespaced(GATEWAY_API, "HTTPRoute", "httproutes").viewed_as::<Route>(),
+    Collection::namespaced(GATEWAY_API, "GRPCRoute", "grpcroutes").viewed_as::<Route>(),
+    Collection::of::<PodDisruptionBudget>(),
+    Collection::of::<HorizontalPodAutoscaler>(),
 ];
 
 const WHOLE_CLUSTER: &[Collection<'_>] = &[
     WEBHOOKS[0],
     WEBHOOKS[1],
-    Collection::cluster("apiregistration.k8s.io/v1", "APIService", "apiservices"),
-    Collection::cluster("v1", "Namespace", "namespaces").filtered("fieldSelector=status.phase%3DTerminating"),
+    Collection::cluster("apiregistration.k8s.io/v1", "APIService", "apiservices").viewed_as::<ApiService>(),
+    Collection::of::<Namespace>().filtered("fieldSelector=status.phase%3DTerminating"),
     VOLUMES,
 ];
 
@@ -97,9 +108,9 @@ pub(crate) struct Warning {
     pub reporting_component: String,
     metadata: Identity,
     involved_object: Identity,
-    pub last_timestamp: Value,
-    event_time: Value,
-    series: Value,
+    pub last_timestamp: Option<String>,
+    event_time: Option<String>,
+    series: Option<Series>,
     /// Seconds since it last occurred.
     #[serde(skip)]
     pub age: i64,
@@ -116,7 +127,17 @@ impl Warning {
             &self.involved_object.namespace,
         ];
         let texts: usize = texts.iter().map(|text| text_bytes(text)).sum();
-        2 * (size_of::<Self>() + texts) + value_bytes(&self.series)
+        2 * (size_of::<Self>() + texts) + self.last_occurrence().map_or(0, text_bytes)
+    }
+
+    fn last_occurrence(&self) -> Option<&str> {
+        let in_series = self
+            .series
+            .as_ref()
+            .and_then(|series| series.last_observed_time.as_deref());
+        in_series
+            .or(self.last_timestamp.as_deref())
+            .or(self.event_time.as_deref())
     }
 
     pub fn is_from_data_plane(&self) -> bool {
@@ -131,10 +152,16 @@ struct Identity {
     namespace: String,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Series {
+    last_observed_time: Option<String>,
+}
+
 type EventsByObject = HashMap<(String, String), Vec<Warning>>;
 /// By kind. A kind that could not be read is absent.
-type ObjectLists = HashMap<&'static str, KeptList<Value>>;
-type Objects = HashMap<&'static str, BTreeMap<String, BTreeMap<String, Value>>>;
+type ObjectLists = HashMap<&'static str, KeptList<Loaded>>;
+type Objects = HashMap<&'static str, BTreeMap<String, BTreeMap<String, Loaded>>>;
 
 pub(crate) struct Snapshot {
     pub now: Timestamp,
@@ -142,6 +169,8 @@ pub(crate) struct Snapshot {
     namespace: String,
     /// By kind, namespace and name. A kind that could not be read is absent.
     objects: Objects,
+    /// The kinds of which some object is unreadable.
+    partial_kinds: HashSet<&'static str>,
     /// By namespace.
     pods: BTreeMap<String, Vec<Pod>>,
     pub has_all_pods: bool,
@@ -179,6 +208,7 @@ impl Snapshot {
         Self {
             now,
             namespace: reader.namespace.into(),
+            partial_kinds: partial_kinds(&objects),
             objects,
             pods: BTreeMap::new(),
             has_all_pods: false,
@@ -210,15 +240,21 @@ impl Snapshot {
         let pod_list = reader.memory().new_list();
         let mut has_unhealthy_pod = false;
         let mut keep = |text: &str| {
-            let pod = Pod::parse(text)?;
+            let mut pod: Pod = serde_json::from_str(text)?;
             let namespace = pod.metadata.namespace.clone();
-            if pod.full[TOO_LARGE] == true {
-                reader.too_large(PODS, &namespace);
-            } else {
-                has_unhealthy_pod |= !pod.full.is_null();
-                reader.memory().push(&pod_list, &namespace, pod.bytes(), pod);
+            let mut result = Ok(());
+            if pod.may_be_unhealthy() {
+                let trimmed = parse_trimmed(text)?;
+                if trimmed.is_too_large {
+                    reader.too_large(PODS, &namespace);
+                    return Ok(());
+                }
+                has_unhealthy_pod = true;
+                // If this fails, the pod still counts for its workload and its Services.
+                result = pod.keep_full(trimmed.object);
             }
-            Ok(())
+            reader.memory().push(&pod_list, &namespace, pod.bytes(), pod);
+            result
         };
         let has_all_pods = reader.scan(PODS, &mut keep).await;
 
@@ -237,11 +273,12 @@ impl Snapshot {
         for pod in reader.memory().take(&pod_list) {
             pods.entry(pod.metadata.namespace.clone()).or_default().push(pod);
         }
-        let all_objects = objects.values().flat_map(BTreeMap::values).flat_map(BTreeMap::values);
+        let namespaces = objects.values().flat_map(BTreeMap::keys);
         Self {
-            budgets: assign_budgets(exhausted_budgets(reader), all_objects, &mut pods),
+            budgets: assign_budgets(exhausted_budgets(reader), namespaces, &mut pods),
             now,
             namespace: reader.namespace.into(),
+            partial_kinds: partial_kinds(&objects),
             objects,
             pods,
             has_all_pods,
@@ -259,51 +296,85 @@ impl Snapshot {
         self.objects.contains_key(kind)
     }
 
+    /// Whether the rules see every object of this kind.
+    pub fn knows_all(&self, kind: &str) -> bool {
+        self.knows(kind) && !self.partial_kinds.contains(kind)
+    }
+
     /// The resource that is unknown although the state of bound claims depends on it. Nothing in a namespace shows a failed
     /// backup or missing data.
     pub fn missing_for_claims(&self) -> Option<&'static str> {
         let missing = [VOLUMES, NODES].into_iter().find(|needed| !self.knows(needed.kind))?;
-        let mut claims = self.all(CLAIMS.kind);
+        let mut claims = self.all::<PersistentVolumeClaim>();
         claims
-            .any(|claim| !claim["spec"]["volumeName"].text().is_empty())
+            .any(|claim| !text(&claim.spec().volume_name).is_empty())
             .then_some(missing.plural)
     }
 
-    pub fn all(&self, kind: &str) -> impl Iterator<Item = &Value> + use<'_> {
+    pub fn all<K: Object>(&self) -> impl Iterator<Item = &K> {
+        self.any_of(K::KIND).filter_map(downcast::<K>)
+    }
+
+    pub fn views<T: Send + Sync + 'static>(&self, kind: &str) -> impl Iterator<Item = &View<T>> + use<'_, T> {
+        self.any_of(kind).filter_map(downcast::<View<T>>)
+    }
+
+    /// The HTTPRoutes and GRPCRoutes.
+    pub fn routes(&self) -> impl Iterator<Item = &View<Route>> {
+        self.views::<Route>("HTTPRoute").chain(self.views::<Route>("GRPCRoute"))
+    }
+
+    /// Like [`Self::all`], for a rule about several kinds.
+    pub fn any_of(&self, kind: &str) -> impl Iterator<Item = &dyn AnyObject> + use<'_> {
         self.objects
             .get(kind)
             .into_iter()
             .flat_map(BTreeMap::values)
             .flat_map(BTreeMap::values)
-            .filter(|object| self.visit(object))
+            .filter_map(Loaded::readable)
+            .filter(|object| self.visit(*object))
     }
 
-    pub fn within(&self, kind: &str, namespace: &str) -> impl Iterator<Item = &Value> + use<'_> {
+    pub fn within<K: Object>(&self, namespace: &str) -> impl Iterator<Item = &K> + use<'_, K> {
+        self.any_within(K::KIND, namespace).filter_map(downcast::<K>)
+    }
+
+    pub fn any_within(&self, kind: &str, namespace: &str) -> impl Iterator<Item = &dyn AnyObject> + use<'_> {
         self.objects
             .get(kind)
             .and_then(|namespaces| namespaces.get(namespace))
             .into_iter()
             .flat_map(BTreeMap::values)
-            .take_while(|object| self.visit(object))
+            .filter_map(Loaded::readable)
+            .take_while(|object| self.visit(*object))
     }
 
-    fn visit(&self, object: &Value) -> bool {
-        self.budgets.spend(object.namespace(), 1)
+    fn visit(&self, object: &dyn AnyObject) -> bool {
+        self.budgets.spend(text(&object.meta().namespace), 1)
     }
 
-    pub fn get(&self, kind: &str, namespace: &str, name: &str) -> Option<&Value> {
+    fn loaded(&self, kind: &str, namespace: &str, name: &str) -> Option<&Loaded> {
         self.objects.get(kind)?.get(namespace)?.get(name)
     }
 
-    pub fn find(&self, object: &ObjectRef) -> Option<&Value> {
-        self.get(&object.kind, &object.namespace, &object.name)
+    pub fn get<K: Object>(&self, namespace: &str, name: &str) -> Option<&K> {
+        downcast(self.loaded(K::KIND, namespace, name)?.readable()?)
+    }
+
+    pub fn find(&self, object: &ObjectRef) -> Option<&dyn AnyObject> {
+        self.loaded(&object.kind, &object.namespace, &object.name)?.readable()
+    }
+
+    /// `None` unless the object was edited after its creation.
+    pub fn last_edit(&self, object: &ObjectRef) -> Option<Timestamp> {
+        self.loaded(&object.kind, &object.namespace, &object.name)?.edited
     }
 
     /// Whether an object is known not to exist, as opposed to being out of sight.
     pub fn lacks(&self, kind: &str, namespace: &str, name: &str) -> bool {
         let is_in_scope = self.namespace.is_empty() || namespace.is_empty() || self.namespace == namespace;
         let is_known = self.knows(kind) && !self.budgets.is_exhausted(namespace);
-        is_in_scope && is_known && self.get(kind, namespace, name).is_none()
+        is_in_scope && is_known && self.loaded(kind, namespace, name).is_none()
     }
 
     pub fn pods(&self) -> impl Iterator<Item = &Pod> {
@@ -330,17 +401,17 @@ impl Snapshot {
             .get("pod-template-hash")
             .filter(|_| owner.kind == "ReplicaSet");
         let name = hash.and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-'));
-        name.and_then(|name| self.get("Deployment", &owner.namespace, name))
+        name.and_then(|name| self.get::<Deployment>(&owner.namespace, name))
             .map_or_else(|| owner.clone(), ObjectRef::of)
     }
 
     /// The newest warning about an object among those that are wanted.
-    pub fn warning(&self, object: &Value, is_wanted: impl Fn(&Warning) -> bool) -> Option<&Warning> {
+    pub fn warning(&self, object: &dyn AnyObject, is_wanted: impl Fn(&Warning) -> bool) -> Option<&Warning> {
         self.newest(&self.warnings, object, is_wanted)
     }
 
     /// kube-proxy's newest event about a connection that the pod could not open. The list is already filtered by reason.
-    pub fn denial(&self, pod: &Value) -> Option<&Warning> {
+    pub fn denial(&self, pod: &dyn AnyObject) -> Option<&Warning> {
         self.newest(&self.denials, pod, |event| {
             event.reporting_component == "kube-proxy" && event.age < MAX_DENIAL_AGE_SECONDS
         })
@@ -349,13 +420,11 @@ impl Snapshot {
     fn newest<'a>(
         &self,
         events: &'a EventsByObject,
-        object: &Value,
+        object: &dyn AnyObject,
         is_wanted: impl Fn(&Warning) -> bool,
     ) -> Option<&'a Warning> {
-        let key = (
-            object.namespace().to_owned(),
-            object["metadata"]["uid"].text().to_owned(),
-        );
+        let metadata = object.meta();
+        let key = (text(&metadata.namespace).to_owned(), text(&metadata.uid).to_owned());
         let events = events.get(&key)?.iter();
 
         events
@@ -364,12 +433,12 @@ impl Snapshot {
             .min_by_key(|event| event.age)
     }
 
-    pub fn last_warning(&self, object: &Value) -> &str {
+    pub fn last_warning(&self, object: &dyn AnyObject) -> &str {
         self.warning(object, |_| true).map_or("", |event| &event.message)
     }
 
-    pub fn age(&self, object: &Value) -> i64 {
-        object["metadata"]["creationTimestamp"].age(self.now)
+    pub fn age(&self, object: &dyn AnyObject) -> i64 {
+        age(time(&object.meta().creation_timestamp), self.now)
     }
 }
 
@@ -378,15 +447,9 @@ async fn load_events(reader: &Reader<'_>, filter: &str, now: Timestamp) -> Optio
     let found = reader.memory().new_list();
     let mut keep = |text: &str| {
         let mut event: Warning = serde_json::from_str(text)?;
-        let times = [
-            &event.series["lastObservedTime"],
-            &event.last_timestamp,
-            &event.event_time,
-        ];
-        event.age = times
-            .iter()
-            .find(|time| time.is_string())
-            .map_or(i64::MAX, |time| time.age(now));
+        event.age = event
+            .last_occurrence()
+            .map_or(i64::MAX, |time| age(time.parse().ok(), now));
         let max_age = if event.is_from_data_plane() {
             MAX_REJECTION_AGE_SECONDS
         } else {
@@ -425,14 +488,24 @@ fn take_objects(reader: &Reader<'_>, lists: &ObjectLists) -> Objects {
     let mut objects = Objects::new();
     for (kind, list) in lists {
         let namespaces = objects.entry(kind).or_default();
-        for object in reader.memory().take(list) {
-            namespaces
-                .entry(object.namespace().into())
-                .or_default()
-                .insert(object.name().into(), object);
+        for loaded in reader.memory().take(list) {
+            let metadata = loaded.object.meta();
+            let (namespace, name) = (text(&metadata.namespace).to_owned(), text(&metadata.name).to_owned());
+            namespaces.entry(namespace).or_default().insert(name, loaded);
         }
     }
     objects
+}
+
+fn partial_kinds(objects: &Objects) -> HashSet<&'static str> {
+    let mut kinds = HashSet::new();
+    for (kind, namespaces) in objects {
+        let mut all = namespaces.values().flat_map(BTreeMap::values);
+        if all.any(|loaded| loaded.readable().is_none()) {
+            kinds.insert(*kind);
+        }
+    }
+    kinds
 }
 
 /// The rules must not conclude anything from a part of a namespace.
@@ -447,7 +520,7 @@ fn exhausted_budgets(reader: &Reader<'_>) -> BTreeMap<String, StepBudget> {
 /// Adds a budget for each namespace that has none.
 fn assign_budgets<'a>(
     mut budgets: BTreeMap<String, StepBudget>,
-    objects: impl Iterator<Item = &'a Value>,
+    namespaces: impl Iterator<Item = &'a String>,
     pods: &mut BTreeMap<String, Vec<Pod>>,
 ) -> Budgets {
     for (namespace, pods) in pods {
@@ -457,8 +530,8 @@ fn assign_budgets<'a>(
             pod.budget = budget.clone();
         }
     }
-    for object in objects.filter(|object| !object.namespace().is_empty()) {
-        budgets.entry(object.namespace().to_owned()).or_default();
+    for namespace in namespaces.filter(|namespace| !namespace.is_empty()) {
+        budgets.entry(namespace.clone()).or_default();
     }
     Budgets(budgets.into())
 }

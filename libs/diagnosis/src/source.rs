@@ -1,17 +1,22 @@
 //! Reads the API in pages, and records what could not be read.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use api::Object;
 use futures_util::future::BoxFuture;
+use jiff::Timestamp;
 use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::Unchecked;
-use crate::json::Json;
+use crate::fields::text;
 use crate::memory::{KeptList, MemoryBudget, value_bytes};
+use crate::object::{AnyObject, Decoder, Unreadable, decode_typed, decode_view, downcast};
 use crate::report::shortened;
 
 const MAX_PAGE_SIZE: usize = 500;
@@ -23,10 +28,6 @@ const MAX_METRICS_BYTES: usize = 64 << 20;
 const DEFAULT_MEMORY_BYTES: usize = 1 << 30;
 /// Each JSON object takes about 700 bytes once parsed.
 const MAX_NESTED_OBJECTS: usize = 50_000;
-/// Marks an object of which only the name and namespace were parsed.
-pub(crate) const TOO_LARGE: &str = "$tooLarge";
-/// Added to an object that was edited after its creation: the time of the last edit.
-pub(crate) const EDITED: &str = "$edited";
 const TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const PERMISSION_DENIED: &str = "permission denied";
 /// How many requests of one diagnosis run at once.
@@ -102,11 +103,15 @@ impl ReadError {
     }
 
     pub fn from_response(code: u16, body: &[u8]) -> Self {
-        let status: Value = serde_json::from_slice(body).unwrap_or_default();
-        let message = status["message"]
-            .as_str()
-            .map_or_else(|| String::from_utf8_lossy(body), Into::into);
-        Self::from_status(code, message.into_owned())
+        #[derive(Deserialize)]
+        struct Status {
+            message: String,
+        }
+        let message = match serde_json::from_slice(body) {
+            Ok(Status { message }) => message,
+            Err(_) => String::from_utf8_lossy(body).into_owned(),
+        };
+        Self::from_status(code, message)
     }
 }
 
@@ -140,6 +145,7 @@ pub(crate) struct Collection<'a> {
     namespace: &'a str,
     /// Whether a failure to read it is reported even if the scope is a namespace.
     is_required: bool,
+    decode: Decoder,
 }
 
 impl<'a> Collection<'a> {
@@ -152,6 +158,23 @@ impl<'a> Collection<'a> {
             filter: "",
             namespace: "",
             is_required: false,
+            decode: decode_view::<IgnoredAny>,
+        }
+    }
+
+    pub const fn of<K: Object>() -> Self {
+        Self {
+            is_namespaced: K::NAMESPACED,
+            decode: decode_typed::<K>,
+            ..Self::namespaced(K::API_VERSION, K::KIND, K::URL_PATH_SEGMENT)
+        }
+    }
+
+    /// Its objects are kept as views with the fields of `T`.
+    pub const fn viewed_as<T: DeserializeOwned + Send + Sync + 'static>(self) -> Self {
+        Self {
+            decode: decode_view::<T>,
+            ..self
         }
     }
 
@@ -163,7 +186,11 @@ impl<'a> Collection<'a> {
     }
 
     pub const fn always_in(self, namespace: &'a str) -> Self {
-        Self { namespace, ..self }
+        Self {
+            namespace,
+            is_namespaced: false,
+            ..self
+        }
     }
 
     pub const fn required(self) -> Self {
@@ -181,9 +208,29 @@ impl<'a> Collection<'a> {
 #[derive(Deserialize)]
 struct Page<'a> {
     #[serde(default)]
-    metadata: Value,
+    metadata: PageMetadata,
     #[serde(borrow)]
     items: Option<Vec<&'a RawValue>>,
+}
+
+#[derive(Default, Deserialize)]
+struct PageMetadata {
+    r#continue: Option<String>,
+}
+
+/// An object of a collection.
+pub(crate) struct Loaded {
+    pub object: Box<dyn AnyObject>,
+    /// The time of its last edit, if it was edited after its creation.
+    pub edited: Option<Timestamp>,
+}
+
+impl Loaded {
+    /// `None` if only its name is known.
+    pub fn readable(&self) -> Option<&dyn AnyObject> {
+        let object = &*self.object;
+        downcast::<Unreadable>(object).is_none().then_some(object)
+    }
 }
 
 type Visitor<'a> = &'a mut (dyn FnMut(&str) -> serde_json::Result<()> + Send);
@@ -300,22 +347,18 @@ impl<'a> Reader<'a> {
         Ok(String::from_utf8_lossy(&self.send(request, TIMEOUT).await?).into_owned())
     }
 
-    pub async fn object(&self, path: &str) -> Result<Value, ReadError> {
-        self.object_as(path, "application/json").await
+    pub async fn object<K: Object>(&self, path: &str) -> Result<K, ReadError> {
+        let body = self.json(path, "application/json").await?;
+        K::from_value(serde_json::from_slice(&body).map_err(ReadError::other)?).map_err(ReadError::other)
     }
 
-    pub async fn object_as(&self, path: &str, accept: &'static str) -> Result<Value, ReadError> {
-        let body = self
-            .send(
-                Get {
-                    path,
-                    accept,
-                    max_bytes: MAX_OBJECT_BYTES,
-                },
-                TIMEOUT,
-            )
-            .await?;
-        serde_json::from_slice(&body).map_err(ReadError::other)
+    pub async fn json(&self, path: &str, accept: &'static str) -> Result<Vec<u8>, ReadError> {
+        let request = Get {
+            path,
+            accept,
+            max_bytes: MAX_OBJECT_BYTES,
+        };
+        self.send(request, TIMEOUT).await
     }
 
     /// Passes the JSON of each object to `visit`. Returns whether the whole collection was read.
@@ -385,7 +428,7 @@ impl<'a> Reader<'a> {
                     self.unchecked(plural, "some objects could not be parsed");
                 }
             }
-            let token = page.metadata["continue"].as_str().unwrap_or_default();
+            let token = text(&page.metadata.r#continue);
             if token.is_empty() {
                 return Ok(());
             }
@@ -394,34 +437,54 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// All objects of a collection, without their bulky parts. `None` if they are unknown.
-    pub async fn list(&self, collection: Collection<'_>) -> Option<Vec<Value>> {
-        let objects = self.load(collection).await?;
-        Some(self.memory().take(&objects))
+    /// The readable objects of a collection, without their bulky parts. `None` if they are unknown. `T` is the type that
+    /// the collection decodes to.
+    pub async fn list<T: AnyObject>(&self, collection: Collection<'_>) -> Option<Vec<T>> {
+        let list = self.load(collection).await?;
+        let objects = self.memory().take(&list);
+        let typed = objects.into_iter().filter_map(|loaded| {
+            let object: Box<dyn Any> = loaded.object;
+            Some(*object.downcast::<T>().ok()?)
+        });
+        Some(typed.collect())
     }
 
     /// Like [`Self::list`], for a caller that reads more before it needs the objects.
-    pub async fn load(&self, collection: Collection<'_>) -> Option<KeptList<Value>> {
+    pub async fn load(&self, collection: Collection<'_>) -> Option<KeptList<Loaded>> {
         let objects = self.memory().new_list();
         let mut has_room = true;
         let mut keep = |text: &str| {
-            let mut object = parse_trimmed(text)?;
+            let Trimmed {
+                mut object,
+                edited,
+                is_too_large,
+            } = parse_trimmed(text)?;
             object["apiVersion"] = collection.api_version.into();
             object["kind"] = collection.kind.into();
+            let identity = Unreadable::of(&object);
             // The Leases of nodes are about the cluster, although they have a namespace.
             let owner = if collection.is_namespaced {
-                object.namespace().to_owned()
+                identity.namespace().to_owned()
             } else {
                 String::new()
             };
-            if object[TOO_LARGE] == true {
-                self.too_large(collection, &owner);
-            }
+            // A real object takes less memory when typed than as JSON.
             let bytes = value_bytes(&object);
-            if !self.memory().push(&objects, &owner, bytes, object) && owner.is_empty() {
+            // An unreadable object is kept by name, so that no rule reports it as missing.
+            let (object, result): (Box<dyn AnyObject>, _) = if is_too_large {
+                self.too_large(collection, &owner);
+                (Box::new(identity), Ok(()))
+            } else {
+                match (collection.decode)(object) {
+                    Ok(object) => (object, Ok(())),
+                    Err(error) => (Box::new(identity), Err(error)),
+                }
+            };
+            let bytes = bytes.max(size_of_val(&*object));
+            if !self.memory().push(&objects, &owner, bytes, Loaded { object, edited }) && owner.is_empty() {
                 has_room = false;
             }
-            Ok(())
+            result
         };
         let is_complete = self.scan(collection, &mut keep).await;
         if !has_room {
@@ -430,7 +493,7 @@ impl<'a> Reader<'a> {
         (is_complete && has_room).then_some(objects)
     }
 
-    /// Records that an object was [`TOO_LARGE`].
+    /// Records that an object was too large to parse.
     pub fn too_large(&self, collection: Collection<'_>, namespace: &str) {
         if namespace.is_empty() {
             self.unchecked(collection.plural, "some objects are too large");
@@ -440,15 +503,25 @@ impl<'a> Reader<'a> {
     }
 }
 
-pub(crate) fn parse_trimmed(text: &str) -> serde_json::Result<Value> {
+/// An object of any kind without its bulky parts, ready to be decoded.
+pub(crate) struct Trimmed {
+    pub object: Value,
+    pub edited: Option<Timestamp>,
+    /// Only its name and namespace were parsed.
+    pub is_too_large: bool,
+}
+
+pub(crate) fn parse_trimmed(text: &str) -> serde_json::Result<Trimmed> {
     use unstructured::At;
     if text.len() > MAX_NESTED_OBJECTS && text.matches('{').count() > MAX_NESTED_OBJECTS {
-        return parse_identity(text);
+        return Ok(Trimmed {
+            object: parse_identity(text)?,
+            edited: None,
+            is_too_large: true,
+        });
     }
     let mut object = Value::Object(serde_json::from_str(text)?);
-    if let Some(time) = last_edit(&object["metadata"]) {
-        object[EDITED] = time.into();
-    }
+    let edited = last_edit(&object["metadata"]);
     for (parent, key) in [
         ("/metadata", "managedFields"),
         (
@@ -464,20 +537,25 @@ pub(crate) fn parse_trimmed(text: &str) -> serde_json::Result<Value> {
             fields.remove(key);
         }
     }
-    Ok(object)
+    Ok(Trimmed {
+        object,
+        edited,
+        is_too_large: false,
+    })
 }
 
-/// Writes to the status are no edits. These times all have one format, so they sort as text.
-fn last_edit(metadata: &Value) -> Option<String> {
-    let managers = metadata["managedFields"].items().iter();
+/// Writes to the status are no edits.
+fn last_edit(metadata: &Value) -> Option<Timestamp> {
+    let time = |field: &Value| field.as_str()?.parse::<Timestamp>().ok();
+    let managers = metadata["managedFields"].as_array()?.iter();
     let edits = managers.filter(|manager| manager["subresource"].is_null());
-    let time = edits.map(|manager| manager["time"].text()).max()?;
-    (time > metadata["creationTimestamp"].text()).then(|| time.to_owned())
+    let last = edits.filter_map(|manager| time(&manager["time"])).max();
+    last.filter(|_| last > time(&metadata["creationTimestamp"]))
 }
 
 fn parse_identity(text: &str) -> serde_json::Result<Value> {
     #[derive(Deserialize)]
-    struct Object {
+    struct Identity {
         metadata: Metadata,
     }
     #[derive(Deserialize)]
@@ -485,6 +563,6 @@ fn parse_identity(text: &str) -> serde_json::Result<Value> {
         name: String,
         namespace: Option<String>,
     }
-    let Object { metadata } = serde_json::from_str(text)?;
-    Ok(serde_json::json!({"metadata": {"name": metadata.name, "namespace": metadata.namespace}, TOO_LARGE: true}))
+    let Identity { metadata } = serde_json::from_str(text)?;
+    Ok(serde_json::json!({"metadata": {"name": metadata.name, "namespace": metadata.namespace}}))
 }

@@ -2,10 +2,11 @@
 //!
 //! A heartbeat or a successful probe overrides the report, which may be old.
 
+use api::core::v1::Node;
 use keelson_api::names::NODE_REPORT_ANNOTATION;
 use serde_json::Value;
 
-use crate::json::Json;
+use crate::object::AnyObject;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -18,9 +19,8 @@ pub enum UnitState {
 
 impl UnitState {
     /// `None` if the node has no agent, or an older one.
-    pub(crate) fn of(unit: &str, node: &Value) -> Option<Self> {
-        let mut report: Value =
-            serde_json::from_str(node["metadata"]["annotations"][NODE_REPORT_ANNOTATION].text()).ok()?;
+    pub(crate) fn of(unit: &str, node: &Node) -> Option<Self> {
+        let mut report: Value = serde_json::from_str(node.annotation(NODE_REPORT_ANNOTATION)?).ok()?;
         serde_json::from_value(report.get_mut("units")?.get_mut(unit)?.take()).ok()
     }
 }

@@ -83,11 +83,6 @@ pub trait JsonAnnotation: Serialize + DeserializeOwned {
         Self::parse(annotations.get(Self::KEY).map(String::as_str))
     }
 
-    /// Reads the annotation of an object in JSON form.
-    fn from_object(object: &serde_json::Value) -> Option<Self> {
-        Self::parse(object["metadata"]["annotations"][Self::KEY].as_str())
-    }
-
     fn to_text(&self) -> String {
         // These types have only string keys, so serialization cannot fail.
         serde_json::to_string(self).unwrap_or_default()

@@ -7,11 +7,11 @@ pub(super) mod problems;
 mod request;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use diagnosis::Json;
+use api::core::v1::{ContainerStatus, Event, Pod, PodCondition};
+use api::{Object as _, codec};
 use keelson_host::cluster::api::{ApiClient, advise_if_unreachable, status_code};
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
 use keelson_host::system::{block_on, output};
-use serde_json::Value;
 
 use kinds::ApiKind;
 
@@ -106,7 +106,7 @@ async fn explain_object(api: &ApiClient, kind: &ApiKind, namespace: &str, name: 
     // A misspelled name must not look healthy.
     let object = api.get(&kind.path(namespace, name)).await?;
     if kind.is_core("Pod") {
-        return explain_pod(api, kind, namespace, name, &object).await;
+        return explain_pod(api, kind, namespace, name, Pod::from_value(object)).await;
     }
     let report = problems::of_object(api, kind, namespace, name).await?;
     Ok(problems::describe(api, &report).await)
@@ -123,13 +123,29 @@ async fn is_confined(api: &ApiClient) -> bool {
             .is_ok()
 }
 
-async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &str, pod: &Value) -> Result<String> {
+async fn explain_pod(
+    api: &ApiClient,
+    kind: &ApiKind,
+    namespace: &str,
+    name: &str,
+    pod: Result<Pod, codec::Error>,
+) -> Result<String> {
     let mut report = problems::of_object(api, kind, namespace, name).await?;
-    let state = if pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
+    let pod = match &pod {
+        Ok(pod) => pod,
+        Err(error) => {
+            let found = problems::describe(api, &report).await;
+            return Ok(format!(
+                "{}\n\n{found}",
+                describe_undecodable("the pod's status", error)
+            ));
+        }
+    };
+    let state = if node_name(pod).is_empty() {
         match read_explanation(api, &format!("pod?namespace={namespace}&name={name}")).await {
             Ok(verdicts) => {
                 // It would repeat the verdicts, and advise running this command. They omit a failed binding.
-                if pod.condition("PodScheduled")["reason"] != "SchedulerError" {
+                if scheduling_condition(pod).is_none_or(|condition| text(&condition.reason) != "SchedulerError") {
                     report.problems.retain(|problem| problem.reason != "Unschedulable");
                 }
                 verdicts.trim_end().to_owned()
@@ -137,11 +153,18 @@ async fn explain_pod(api: &ApiClient, kind: &ApiKind, namespace: &str, name: &st
             Err(error) => describe_unscheduled_pod(pod, &error),
         }
     } else {
-        let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
+        let uid = pod.uid();
         let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid={uid}");
-        let mut events = api.list(&path, "").await?;
-        events.retain(|event| event["type"] == "Warning" || event["reportingComponent"] == "kube-proxy");
-        describe_scheduled_pod(pod, events)
+        let mut events = Vec::new();
+        let mut gap = String::new();
+        for event in api.list(&path, "").await? {
+            match Event::from_value(event) {
+                Ok(event) => events.push(event),
+                Err(error) => gap = format!("\n{}", describe_undecodable("some events", &error)),
+            }
+        }
+        events.retain(|event| text(&event.type_) == "Warning" || text(&event.reporting_component) == "kube-proxy");
+        describe_scheduled_pod(pod, events) + &gap
     };
     if report.problems.is_empty() {
         return Ok(state);
@@ -159,65 +182,83 @@ async fn read_explanation(api: &ApiClient, subject_and_query: &str) -> Result<St
     Ok(problems::printable(&lines))
 }
 
+fn describe_undecodable(what: &str, error: &dyn std::error::Error) -> String {
+    format!("Not checked: {what} ({})", output::single_line(&error.to_string()))
+}
+
+fn text(field: &Option<String>) -> &str {
+    field.as_deref().unwrap_or_default()
+}
+
+fn node_name(pod: &Pod) -> &str {
+    pod.spec.as_ref().map_or("", |spec| text(&spec.node_name))
+}
+
+fn scheduling_condition(pod: &Pod) -> Option<&PodCondition> {
+    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == "PodScheduled")
+}
+
 /// Without the scheduler's verdicts, its summary in the pod's status has to do.
-fn describe_unscheduled_pod(pod: &Value, error: &anyhow::Error) -> String {
-    let message = pod.condition("PodScheduled")["message"].as_str();
+fn describe_unscheduled_pod(pod: &Pod, error: &anyhow::Error) -> String {
+    let message = scheduling_condition(pod).and_then(|condition| condition.message.as_deref());
     format!(
         "The pod is not scheduled: {}\nNot checked: each node's reason ({error:#})",
         output::single_line(message.unwrap_or("no scheduler has seen it yet"))
     )
 }
 
-fn describe_scheduled_pod(pod: &Value, mut events: Vec<Value>) -> String {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (meta, status) = (&pod["metadata"], &pod["status"]);
+fn describe_scheduled_pod(pod: &Pod, mut events: Vec<Event>) -> String {
+    let status = pod.status.clone().unwrap_or_default();
+    let phase = if pod.is_deleting() {
+        "Terminating"
+    } else {
+        text(&status.phase)
+    };
     let mut lines = vec![format!(
-        "{}/{} is on {}, {}.",
-        text(&meta["namespace"]),
-        text(&meta["name"]),
-        text(&pod["spec"]["nodeName"]),
-        match meta["deletionTimestamp"].is_string() {
-            true => "Terminating".to_owned(),
-            false => text(&status["phase"]),
-        }
+        "{}/{} is on {}, {phase}.",
+        pod.namespace(),
+        pod.name(),
+        node_name(pod)
     )];
-    let reason = [&status["reason"], &status["message"]].map(text).join(": ");
+    let reason = [&status.reason, &status.message].map(text).join(": ");
     if reason.len() > 2 {
         lines.push(format!("  {reason}"));
     }
-    for list in ["initContainerStatuses", "containerStatuses"] {
-        for container in status[list].as_array().into_iter().flatten() {
-            let name = text(&container["name"]);
-            let (waits, ended) = (&container["state"]["waiting"], &container["state"]["terminated"]);
-            if waits.is_object() {
-                lines.push(format!(
-                    "  {name} is waiting: {} {}",
-                    text(&waits["reason"]),
-                    text(&waits["message"])
-                ));
-            } else if ended["exitCode"].as_i64().is_some_and(|code| code != 0) {
-                lines.push(format!(
-                    "  {name} exited with code {}: {}",
-                    ended["exitCode"],
-                    text(&ended["reason"])
-                ));
-            } else if container["ready"] == false && container["state"]["running"].is_object() {
-                lines.push(format!("  {name} is running but not ready"));
-            }
-        }
-    }
-    let time = |event: &Value| text(&event["lastTimestamp"]).max(text(&event["eventTime"]));
-    events.sort_by_key(time);
+    let lists = status.init_container_statuses.iter().chain(&status.container_statuses);
+    lines.extend(lists.flatten().filter_map(describe_container));
+    events.sort_by_cached_key(event_time);
     for event in events.iter().rev().take(MAX_EVENTS).rev() {
         lines.push(format!(
             "  {} {}: {}",
-            time(event),
-            text(&event["reason"]),
-            text(&event["message"])
+            event_time(event),
+            text(&event.reason),
+            text(&event.message)
         ));
     }
     let lines = Vec::from_iter(lines.iter().map(|line| line.trim_end().to_owned()));
     problems::printable(&lines).trim_end().to_owned()
+}
+
+/// `None` if nothing is wrong with it.
+fn describe_container(container: &ContainerStatus) -> Option<String> {
+    let (name, state) = (&container.name, container.state.as_ref()?);
+    if let Some(waiting) = &state.waiting {
+        let (reason, message) = (text(&waiting.reason), text(&waiting.message));
+        return Some(format!("  {name} is waiting: {reason} {message}"));
+    }
+    if let Some(exit) = state.terminated.as_ref().filter(|exit| exit.exit_code != 0) {
+        let (code, reason) = (exit.exit_code, text(&exit.reason));
+        return Some(format!("  {name} exited with code {code}: {reason}"));
+    }
+    (!container.ready && state.running.is_some()).then(|| format!("  {name} is running but not ready"))
+}
+
+/// The later of an event's two times, as the API writes it.
+fn event_time(event: &Event) -> String {
+    let last = event.last_timestamp.as_ref().map(|time| time.0.to_string());
+    let first = event.event_time.as_ref().map(|time| format!("{:.6}", time.0));
+    last.max(first).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -252,7 +293,7 @@ mod tests {
     fn unscheduled_pod_report_falls_back_to_its_condition() {
         let pod = json!({"status": {"conditions": [{"type": "PodScheduled", "message": "0/2 nodes are available"}]}});
         assert_eq!(
-            describe_unscheduled_pod(&pod, &anyhow!("timeout")),
+            describe_unscheduled_pod(&Pod::from_value(pod).unwrap(), &anyhow!("timeout")),
             "The pod is not scheduled: 0/2 nodes are available\nNot checked: each node's reason (timeout)"
         );
     }
@@ -274,8 +315,10 @@ mod tests {
             },
         });
         let event = |minute: u8| json!({"reason": "Failed", "message": minute.to_string(), "lastTimestamp": format!("2026-01-01T10:0{minute}:00Z")});
-        let events = [6, 1, 2, 3, 4, 5].map(event).to_vec();
+        let events = [6, 1, 2, 3, 4, 5]
+            .map(|minute| Event::from_value(event(minute)).unwrap())
+            .to_vec();
         let expected = "team/web is on one, Pending.\n  a is waiting: ImagePullBackOff not found\n  b exited with code 137: OOMKilled\n  c is running but not ready\n  2026-01-01T10:02:00Z Failed: 2\n  2026-01-01T10:03:00Z Failed: 3\n  2026-01-01T10:04:00Z Failed: 4\n  2026-01-01T10:05:00Z Failed: 5\n  2026-01-01T10:06:00Z Failed: 6";
-        assert_eq!(describe_scheduled_pod(&pod, events), expected);
+        assert_eq!(describe_scheduled_pod(&Pod::from_value(pod).unwrap(), events), expected);
     }
 }

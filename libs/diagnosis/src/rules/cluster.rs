@@ -1,22 +1,26 @@
 //! Nodes, API extensions and deletions that do not finish.
 
-use serde_json::Value;
+use api::core::v1::{Namespace, Node, Service};
 
 use super::{PROGRESS_SECONDS, services};
+use crate::conditions::HasConditions;
+use crate::fields::{age, items, text, time};
 use crate::findings::Findings;
-use crate::json::{Json, listed};
+use crate::object::{AnyObject, downcast};
 use crate::snapshot::{Snapshot, WEBHOOKS};
+use crate::text::listed;
+use crate::views::{ApiService, Reference, WebhookConfiguration};
 use crate::{FixAction, ObjectRef, Problem};
 
-pub(crate) fn is_down(node: &Value) -> bool {
-    node.condition("Ready")["status"] != "True"
+pub(crate) fn is_down(node: &Node) -> bool {
+    node.condition("Ready").status != "True"
 }
 
 pub(super) fn nodes(snapshot: &Snapshot, findings: &mut Findings) {
-    for node in snapshot.all("Node") {
+    for node in snapshot.all::<Node>() {
         if is_down(node) {
             let ready = node.condition("Ready");
-            let summary = if ready["status"] == "False" {
+            let summary = if ready.status == "False" {
                 "is NotReady"
             } else {
                 "has stopped reporting its status"
@@ -54,7 +58,7 @@ pub(super) fn nodes(snapshot: &Snapshot, findings: &mut Findings) {
             ),
         ] {
             let condition = node.condition(reason);
-            if condition["status"] == "True" {
+            if condition.status == "True" {
                 findings.add(
                     Problem::critical(ObjectRef::of(node), reason, summary)
                         .condition(condition)
@@ -66,15 +70,20 @@ pub(super) fn nodes(snapshot: &Snapshot, findings: &mut Findings) {
     }
 }
 
-fn service_ref(reference: &Value) -> ObjectRef {
-    ObjectRef::core("Service", reference["namespace"].text(), reference["name"].text())
+fn service_ref(reference: &Reference) -> ObjectRef {
+    ObjectRef::core("Service", text(&reference.namespace), &reference.name)
 }
 
 pub(super) fn extensions(snapshot: &Snapshot, findings: &mut Findings) {
-    for configuration in WEBHOOKS.iter().flat_map(|collection| snapshot.all(collection.kind)) {
-        for webhook in configuration["webhooks"].items() {
-            let service = service_ref(&webhook["clientConfig"]["service"]);
-            let (state, action) = match snapshot.find(&service) {
+    for configuration in WEBHOOKS
+        .iter()
+        .flat_map(|collection| snapshot.views::<WebhookConfiguration>(collection.kind))
+    {
+        for webhook in items(&configuration.body.webhooks) {
+            let Some(service) = webhook.client_config.service.as_ref().map(service_ref) else {
+                continue;
+            };
+            let (state, action) = match snapshot.get::<Service>(&service.namespace, &service.name) {
                 Some(found)
                     if services::has_no_endpoints(snapshot, found)
                         && !snapshot.budgets.is_exhausted(&service.namespace) =>
@@ -86,26 +95,24 @@ pub(super) fn extensions(snapshot: &Snapshot, findings: &mut Findings) {
                 }
                 _ => continue,
             };
-            let is_required = webhook["failurePolicy"] != "Ignore";
+            let is_required = text(&webhook.failure_policy) != "Ignore";
             let outcome = if is_required { "are rejected" } else { "bypass it" };
             let summary = format!("calls a webhook that is down: matching requests {outcome}");
             findings.add(
                 Problem::critical(ObjectRef::of(configuration), "WebhookUnavailable", summary)
                     .critical_if(is_required)
-                    .detail(format!(
-                        "Webhook {} calls {service}, which {state}.",
-                        webhook["name"].text()
-                    ))
+                    .detail(format!("Webhook {} calls {service}, which {state}.", webhook.name))
                     .remedy("Start the webhook's pods, or delete this configuration if the webhook was uninstalled.")
                     .fix_other(action, service)
                     .fix(FixAction::Delete),
             );
         }
     }
-    for api in snapshot.all("APIService") {
-        let available = api.condition("Available");
-        if available["status"] == "False" && api["spec"]["service"].is_object() {
-            let service = service_ref(&api["spec"]["service"]);
+    for api in snapshot.views::<ApiService>("APIService") {
+        let available = api.body.status.condition("Available");
+        if available.status == "False"
+            && let Some(service) = api.body.spec.service.as_ref().map(service_ref)
+        {
             findings.add(
                 Problem::critical(ObjectRef::of(api), "APIServiceUnavailable", "is unavailable")
                     .condition(available)
@@ -121,21 +128,21 @@ pub(super) fn extensions(snapshot: &Snapshot, findings: &mut Findings) {
 pub(super) fn deletions(snapshot: &Snapshot, findings: &mut Findings) {
     for object in ["Namespace", "PersistentVolumeClaim", "PersistentVolume", "Service"]
         .iter()
-        .flat_map(|kind| snapshot.all(kind))
+        .flat_map(|kind| snapshot.any_of(kind))
     {
-        if object["metadata"]["deletionTimestamp"].age(snapshot.now) > PROGRESS_SECONDS {
+        if age(time(&object.meta().deletion_timestamp), snapshot.now) > PROGRESS_SECONDS {
             findings.add(stuck_terminating(ObjectRef::of(object), object));
         }
     }
 }
 
-pub(super) fn stuck_terminating(reference: ObjectRef, object: &Value) -> Problem {
-    let finalizers = object["metadata"]["finalizers"].items();
+pub(super) fn stuck_terminating(reference: ObjectRef, object: &dyn AnyObject) -> Problem {
+    let finalizers = items(&object.meta().finalizers);
     let problem = Problem::warning(reference, "StuckTerminating", "is stuck in Terminating")
-        .detail(format!("Finalizers: {}.", listed(finalizers.iter().map(Json::text))));
+        .detail(format!("Finalizers: {}.", listed(finalizers)));
     if finalizers.iter().any(|name| {
         matches!(
-            name.text(),
+            name.as_str(),
             "kubernetes.io/pvc-protection" | "kubernetes.io/pv-protection"
         )
     }) {
@@ -146,13 +153,10 @@ pub(super) fn stuck_terminating(reference: ObjectRef, object: &Value) -> Problem
         problem
             .remedy("Start the controller that handles the finalizer. If it is gone for good, remove the finalizer.")
             .edit("finalizers")
-    } else if object["kind"] == "Namespace" {
-        let blockers = object["status"]["conditions"]
-            .items()
-            .iter()
-            .filter(|condition| condition["status"] == "True");
+    } else if let Some(namespace) = downcast::<Namespace>(object) {
+        let blockers = namespace.conditions().filter(|condition| condition.status == "True");
         problem
-            .detail(listed(blockers.map(|condition| condition["message"].text())))
+            .detail(listed(blockers.map(|condition| condition.message)))
             .remedy("Check the finalizers of the remaining objects.")
             .fix(FixAction::Open)
     } else {

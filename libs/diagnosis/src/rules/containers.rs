@@ -2,50 +2,77 @@
 
 use std::collections::HashMap;
 
-use serde_json::Value;
+use api::core::v1::{
+    Container as ContainerSpec, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
+    ContainerStatus, Probe,
+};
+use jiff::Timestamp;
 
 use super::REACTION_SECONDS;
-use crate::json::{Json, between};
+use crate::fields::{HasSpec, HasStatus, age, entry, items, text, time};
 use crate::pod::Pod;
 use crate::snapshot::Snapshot;
+use crate::text::between;
 use crate::{FixAction, LogRef, ObjectRef, Problem};
 
-pub(super) fn statuses(pod: &Pod) -> impl Iterator<Item = &Value> {
-    statuses_in(pod, &["initContainerStatuses", "containerStatuses"])
+/// Those of the init containers come first.
+pub(super) fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    init_statuses(pod).chain(in_spec(pod, items(&pod.full().status().container_statuses)))
+}
+
+pub(super) fn init_statuses(pod: &Pod) -> impl DoubleEndedIterator<Item = &ContainerStatus> {
+    in_spec(pod, items(&pod.full().status().init_container_statuses))
 }
 
 /// A node can report any name in a status, so only those of the spec's containers count.
-pub(super) fn statuses_in<'a>(
-    pod: &'a Pod,
-    lists: &'static [&'static str],
-) -> impl DoubleEndedIterator<Item = &'a Value> {
+fn in_spec<'a>(pod: &'a Pod, statuses: &'a [ContainerStatus]) -> impl DoubleEndedIterator<Item = &'a ContainerStatus> {
     let specs = specs(pod);
-    lists
+    statuses
         .iter()
-        .flat_map(|list| pod.full["status"][*list].items())
-        .filter(move |status| specs.contains_key(status["name"].text()))
+        .filter(move |status| specs.contains_key(status.name.as_str()))
 }
 
-pub(super) fn log_of(pod: &Pod, status: &Value, previous: bool) -> LogRef {
+pub(super) fn waiting(status: &ContainerStatus) -> Option<&ContainerStateWaiting> {
+    status.state.as_ref()?.waiting.as_ref()
+}
+
+pub(super) fn running(status: &ContainerStatus) -> Option<&ContainerStateRunning> {
+    status.state.as_ref()?.running.as_ref()
+}
+
+fn terminated(status: &ContainerStatus) -> Option<&ContainerStateTerminated> {
+    status.state.as_ref()?.terminated.as_ref()
+}
+
+/// When a running container started.
+fn started_at(status: &ContainerStatus) -> Option<Timestamp> {
+    time(&running(status)?.started_at)
+}
+
+fn number(field: Option<i32>) -> i64 {
+    field.unwrap_or(0).into()
+}
+
+pub(super) fn log_of(pod: &Pod, status: &ContainerStatus, previous: bool) -> LogRef {
     LogRef {
         namespace: pod.metadata.namespace.clone(),
         pod: pod.metadata.name.clone(),
-        container: status["name"].text().into(),
+        container: status.name.clone(),
         previous,
     }
 }
 
 /// Adds the exit code and log of a finished pod's failed container.
 pub(super) fn with_exit(problem: Problem, pod: &Pod) -> Problem {
-    let Some(status) = statuses(pod).find(|status| status["state"]["terminated"]["exitCode"].number() != 0) else {
+    let mut exits = statuses(pod).filter_map(|status| Some((status, terminated(status)?)));
+    let Some((status, exit)) = exits.find(|(_, exit)| exit.exit_code != 0) else {
         return problem;
     };
-    let exit = &status["state"]["terminated"];
     let detail = format!(
         "Container {} exited with code {} ({}). {}",
-        status["name"].text(),
-        exit["exitCode"],
-        exit["reason"].text(),
+        status.name,
+        exit.exit_code,
+        text(&exit.reason),
         problem.detail
     );
     problem.detail(detail).log(log_of(pod, status, false))
@@ -82,15 +109,14 @@ pub(super) fn missing_reference(namespace: &str, message: &str) -> Option<Proble
 }
 
 /// The spec of each container by name, and whether it is an init container.
-fn specs(pod: &Pod) -> HashMap<&str, (&Value, bool)> {
+fn specs(pod: &Pod) -> HashMap<&str, (&ContainerSpec, bool)> {
+    let spec = pod.full().spec();
     let mut specs = HashMap::new();
-    for (list, is_init) in [("containers", false), ("initContainers", true)] {
-        specs.extend(
-            pod.full["spec"][list]
-                .items()
-                .iter()
-                .map(|spec| (spec["name"].text(), (spec, is_init))),
-        );
+    for (list, is_init) in [
+        (spec.containers.as_slice(), false),
+        (items(&spec.init_containers), true),
+    ] {
+        specs.extend(list.iter().map(|spec| (spec.name.as_str(), (spec, is_init))));
     }
     specs
 }
@@ -99,39 +125,35 @@ fn specs(pod: &Pod) -> HashMap<&str, (&Value, bool)> {
 pub(super) fn is_starting(snapshot: &Snapshot, pod: &Pod) -> bool {
     let specs = specs(pod);
     statuses(pod).any(|status| {
-        let started_at = &status["state"]["running"]["startedAt"];
-        let Some((spec, _)) = specs.get(status["name"].text()) else {
+        let Some((spec, _)) = specs.get(status.name.as_str()) else {
             return false;
         };
-        let allowance = |probe: &Value| {
-            let attempts = probe["periodSeconds"].number() * probe["failureThreshold"].number();
-            probe["initialDelaySeconds"].number().saturating_add(attempts)
+        let allowance = |probe: &Probe| {
+            number(probe.initial_delay_seconds) + number(probe.period_seconds) * number(probe.failure_threshold)
         };
-        let probe = if status["started"] == true {
-            "readinessProbe"
+        let probe = if status.started == Some(true) {
+            &spec.readiness_probe
         } else {
-            "startupProbe"
+            &spec.startup_probe
         };
-        status["ready"] != true && started_at.is_string() && started_at.age(snapshot.now) < allowance(&spec[probe])
+        let started = started_at(status);
+        !status.ready && started.is_some() && age(started, snapshot.now) < probe.as_ref().map_or(0, allowance)
     })
 }
 
 pub(super) fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem> {
     let specs = specs(pod);
     let containers = || {
-        statuses(pod).map(|status| {
-            let (spec, is_init) = specs
-                .get(status["name"].text())
-                .copied()
-                .unwrap_or((&Value::Null, false));
-            Container {
+        statuses(pod).filter_map(|status| {
+            let (spec, is_init) = *specs.get(status.name.as_str())?;
+            Some(Container {
                 snapshot,
                 pod,
                 workload,
                 spec,
                 status,
                 is_init,
-            }
+            })
         })
     };
     // A sidecar often fails its probe only because another container is down.
@@ -144,8 +166,8 @@ struct Container<'a> {
     snapshot: &'a Snapshot,
     pod: &'a Pod,
     workload: &'a ObjectRef,
-    spec: &'a Value,
-    status: &'a Value,
+    spec: &'a ContainerSpec,
+    status: &'a ContainerStatus,
     is_init: bool,
 }
 
@@ -158,7 +180,7 @@ impl Container<'_> {
         format!(
             "{}container {}",
             if self.is_init { "init " } else { "" },
-            self.status["name"].text()
+            self.status.name
         )
     }
 
@@ -178,9 +200,9 @@ impl Container<'_> {
     }
 
     fn cannot_start(&self) -> Option<Problem> {
-        let waiting = &self.status["state"]["waiting"];
-        let (message, image) = (waiting["message"].text(), self.spec["image"].text());
-        let problem = match waiting["reason"].text() {
+        let waiting = waiting(self.status)?;
+        let (message, image) = (text(&waiting.message), text(&self.spec.image));
+        let problem = match text(&waiting.reason) {
             "" | "ContainerCreating" | "PodInitializing" | "CrashLoopBackOff" | "RestartingAllContainers" => {
                 return None;
             }
@@ -223,34 +245,34 @@ impl Container<'_> {
     }
 
     fn keeps_exiting(&self) -> Option<Problem> {
-        let (state, now) = (&self.status["state"], self.snapshot.now);
-        let has_exited = state["terminated"].is_object();
-        let exit = if has_exited {
-            &state["terminated"]
-        } else {
-            &self.status["lastState"]["terminated"]
-        };
-        let (code, restarts) = (exit["exitCode"].number(), self.status["restartCount"].number());
-        let must_keep_running = self.spec["restartPolicy"] == "Always"
-            || (!self.is_init && self.pod.full["spec"]["restartPolicy"] == "Always");
-        let (started, finished) = (exit["startedAt"].age(now), exit["finishedAt"].age(now));
-        let is_looping = if state["running"].is_object() {
+        let (status, now) = (self.status, self.snapshot.now);
+        let has_exited = terminated(status).is_some();
+        let no_exit = ContainerStateTerminated::default();
+        let last_exit = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
+        let exit = terminated(status).or(last_exit).unwrap_or(&no_exit);
+        let (code, restarts) = (exit.exit_code, status.restart_count);
+        let must_keep_running = text(&self.spec.restart_policy) == "Always"
+            || (!self.is_init && text(&self.pod.full().spec().restart_policy) == "Always");
+        let (started, finished) = (age(time(&exit.started_at), now), age(time(&exit.finished_at), now));
+        let is_looping = if running(status).is_some() {
             // It has recovered once it clearly outlives its previous run. A long previous run was no loop.
             let lifetime = started - finished;
-            restarts >= 2 && lifetime < 600 && state["running"]["startedAt"].age(now) < lifetime + 10
+            restarts >= 2 && lifetime < 600 && age(started_at(status), now) < lifetime + 10
         } else {
-            state["waiting"]["reason"] == "CrashLoopBackOff"
+            waiting(status).is_some_and(|waiting| text(&waiting.reason) == "CrashLoopBackOff")
                 || (has_exited && restarts > 0 && (code != 0 || must_keep_running))
         };
         if !is_looping {
             return None;
         }
         let (title, log) = (self.title(), log_of(self.pod, self.status, !has_exited));
-        if exit["reason"] == "StartError" {
-            return Some(self.start_error().detail(exit["message"].text()));
+        if text(&exit.reason) == "StartError" {
+            return Some(self.start_error().detail(text(&exit.message)));
         }
-        if exit["reason"] == "OOMKilled" {
-            let limit = self.spec["resources"]["limits"]["memory"].as_str().unwrap_or("not set");
+        if text(&exit.reason) == "OOMKilled" {
+            let resources = self.spec.resources.as_ref();
+            let limit = resources.and_then(|resources| entry(&resources.limits, "memory"));
+            let limit = limit.map_or("not set", |limit| &limit.0);
             return Some(
                 self.problem("OOMKilled", format!("runs out of memory in {title}"))
                     .detail(format!("The memory limit is {limit}. Restarts: {restarts}."))
@@ -263,15 +285,30 @@ impl Container<'_> {
         if matches!(code, 0 | 137 | 143) {
             let hook = self
                 .snapshot
-                .warning(&self.pod.full, |event| event.reason == "FailedPostStartHook");
-            if let Some(event) = hook.filter(|_| self.spec["lifecycle"]["postStart"].is_object()) {
+                .warning(self.pod.full(), |event| event.reason == "FailedPostStartHook");
+            let has_hook = self
+                .spec
+                .lifecycle
+                .as_ref()
+                .is_some_and(|hooks| hooks.post_start.is_some());
+            if let Some(event) = hook.filter(|_| has_hook) {
                 return Some(self.hook_error().detail(&event.message));
             }
-            for (probe, field, reason) in [
-                ("Liveness", "livenessProbe", "LivenessProbeFailed"),
-                ("Startup", "startupProbe", "StartupProbeFailed"),
+            for (probe, definition, field, reason) in [
+                (
+                    "Liveness",
+                    &self.spec.liveness_probe,
+                    "livenessProbe",
+                    "LivenessProbeFailed",
+                ),
+                (
+                    "Startup",
+                    &self.spec.startup_probe,
+                    "startupProbe",
+                    "StartupProbeFailed",
+                ),
             ] {
-                if let Some(message) = self.probe_failure(probe, field) {
+                if let Some(message) = self.probe_failure(probe, definition.as_ref()) {
                     let summary = format!("is restarted because {title} fails its {} probe", probe.to_lowercase());
                     return Some(
                         self.problem(reason, summary)
@@ -293,26 +330,24 @@ impl Container<'_> {
                 "CrashLoopBackOff",
                 format!("keeps crashing: {title} exits with code {code}"),
             )
-            .detail(format!("Restarts: {restarts}. {}", exit["message"].text()))
+            .detail(format!("Restarts: {restarts}. {}", text(&exit.message)))
             .remedy(remedy)
             .log(log)
             .edit(if self.is_init { "initContainers" } else { "containers" }),
         )
     }
 
-    fn probe_failure(&self, probe: &str, field: &str) -> Option<&str> {
-        let event = self.snapshot.warning(&self.pod.full, |event| {
+    fn probe_failure(&self, probe: &str, definition: Option<&Probe>) -> Option<&str> {
+        let event = self.snapshot.warning(self.pod.full(), |event| {
             event.reason == "Unhealthy" && event.message.starts_with(probe)
         })?;
-        self.spec[field].is_object().then_some(&event.message)
+        definition.map(|_| event.message.as_str())
     }
 
     fn fails_readiness(&self) -> Option<Problem> {
-        let probe = &self.spec["readinessProbe"];
-        let allowance = probe["initialDelaySeconds"].number() + probe["periodSeconds"].number().max(REACTION_SECONDS);
-        if self.status["ready"] == true
-            || self.status["state"]["running"]["startedAt"].age(self.snapshot.now) <= allowance
-        {
+        let probe = self.spec.readiness_probe.as_ref()?;
+        let allowance = number(probe.initial_delay_seconds) + number(probe.period_seconds).max(REACTION_SECONDS);
+        if self.status.ready || age(started_at(self.status), self.snapshot.now) <= allowance {
             return None;
         }
         Some(
@@ -320,7 +355,7 @@ impl Container<'_> {
                 "ReadinessProbeFailed",
                 format!("is not ready: {} fails its readiness probe", self.title()),
             )
-            .detail(self.probe_failure("Readiness", "readinessProbe")?)
+            .detail(self.probe_failure("Readiness", Some(probe))?)
             .remedy("Check the probe's port and path, and the application's log.")
             .log(log_of(self.pod, self.status, false))
             .edit("readinessProbe"),

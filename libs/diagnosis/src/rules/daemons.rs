@@ -2,14 +2,20 @@
 
 use std::collections::{HashMap, HashSet};
 
+use api::Object;
+use api::core::v1::{Node, Service};
+use api::networking::v1::{Ingress, IngressClass};
 use keelson_api::names::{GATEWAY_ANNOTATION, PORTS_TAKEN_ANNOTATION};
-use serde_json::Value;
 
 use super::cluster;
+use crate::conditions::HasConditions;
+use crate::fields::{HasSpec, age, items, text};
 use crate::findings::Findings;
-use crate::heartbeats::{Heartbeat, Heartbeats, has_proxy_heartbeat};
-use crate::json::{Json, listed};
+use crate::heartbeats::{Heartbeat, Heartbeats, has_proxy_heartbeat, renewed_text};
+use crate::object::{AnyObject, View};
 use crate::snapshot::Snapshot;
+use crate::text::listed;
+use crate::views::{Gateway, GatewayClass};
 use crate::{Component, FixAction, GATEWAY, Health, ObjectRef, Problem, Tally, Unchecked, UnitState};
 
 const PROXY: &str = "kube-proxy";
@@ -18,9 +24,9 @@ const CONTROLLER: &str = keelson_api::names::GATEWAY_LEASE_LABEL;
 const FIRST_HEARTBEAT_SECONDS: i64 = 120;
 
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
-    for node in snapshot.all("Node") {
+    for node in snapshot.all::<Node>() {
         let kubelet = if cluster::is_down(node) {
-            Component::new("kubelet", Health::Failing, node.condition("Ready")["message"].text())
+            Component::new("kubelet", Health::Failing, node.condition("Ready").message)
         } else {
             Component::new("kubelet", Health::Healthy, "")
         };
@@ -33,19 +39,19 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
 }
 
 /// The Services through which the gateways are reached. kube-controller-manager undoes any edit.
-pub(super) fn is_gateway_service(service: &Value) -> bool {
-    service["metadata"]["annotations"][GATEWAY_ANNOTATION].is_string()
+pub(super) fn is_gateway_service(service: &Service) -> bool {
+    service.annotation(GATEWAY_ANNOTATION).is_some()
 }
 
 fn proxies(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Findings) {
     // An older API server refuses the Lease.
     let accepts_heartbeats = snapshot
-        .all("Node")
-        .filter(|node| node["metadata"]["labels"]["node-role.kubernetes.io/control-plane"].is_string())
+        .all::<Node>()
+        .filter(|node| node.label("node-role.kubernetes.io/control-plane").is_some())
         .all(has_proxy_heartbeat);
     let mut problems: HashMap<&str, Problem> = HashMap::new();
     let mut unverified = Vec::new();
-    for node in snapshot.all("Node") {
+    for node in snapshot.all::<Node>() {
         let (component, problem) = proxy(node, heartbeats, accepts_heartbeats);
         if component.health == Health::Unknown && !cluster::is_down(node) {
             unverified.push(node.name());
@@ -68,7 +74,7 @@ fn proxies(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Findings
     }
 }
 
-fn proxy(node: &Value, heartbeats: &Heartbeats, accepts_heartbeats: bool) -> (Component, Option<Problem>) {
+fn proxy(node: &Node, heartbeats: &Heartbeats, accepts_heartbeats: bool) -> (Component, Option<Problem>) {
     let unknown = |why: &str| (Component::new(PROXY, Health::Unknown, why), None);
     if cluster::is_down(node) {
         return unknown("The node is not ready.");
@@ -76,7 +82,7 @@ fn proxy(node: &Value, heartbeats: &Heartbeats, accepts_heartbeats: bool) -> (Co
     if !has_proxy_heartbeat(node) || !accepts_heartbeats {
         return unknown("This node or an API server runs a release without heartbeats.");
     }
-    let ready_seconds = node.condition("Ready")["lastTransitionTime"].age(heartbeats.clock(node));
+    let ready_seconds = age(node.condition("Ready").since, heartbeats.clock(node));
     let problem = match heartbeats.of(PROXY, node) {
         Heartbeat::Current(_) => return (Component::new(PROXY, Health::Healthy, ""), None),
         Heartbeat::Missing if ready_seconds <= FIRST_HEARTBEAT_SECONDS => return unknown("No heartbeat yet."),
@@ -92,7 +98,7 @@ fn proxy(node: &Value, heartbeats: &Heartbeats, accepts_heartbeats: bool) -> (Co
             "has a kube-proxy that is not running",
         )
         .detail("Its heartbeat has stopped. Pods on the node may have no DNS, and miss changes of Services.")
-        .since(&lease["spec"]["renewTime"]),
+        .since(&renewed_text(lease)),
         Heartbeat::Failing(text) => Problem::critical(
             ObjectRef::of(node),
             "KubeProxyFailing",
@@ -108,8 +114,9 @@ fn proxy(node: &Value, heartbeats: &Heartbeats, accepts_heartbeats: bool) -> (Co
 
 fn gateways(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Findings) {
     // Turning the gateway off in the cluster configuration deletes its classes, but leaves the Leases.
-    let Some(class) = own_classes(snapshot, "IngressClass")
-        .chain(own_classes(snapshot, "GatewayClass"))
+    let ingress_classes = own_ingress_classes(snapshot).map(ObjectRef::of);
+    let Some(class) = ingress_classes
+        .chain(own_gateway_classes(snapshot).map(ObjectRef::of))
         .next()
     else {
         return;
@@ -117,7 +124,7 @@ fn gateways(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Finding
     let routes = served_routes(snapshot);
     let mut tally = Tally::default();
     let mut is_any_running = false;
-    for node in snapshot.all("Node") {
+    for node in snapshot.all::<Node>() {
         let heartbeat = heartbeats.of(GATEWAY, node);
         let (component, problem) = gateway(node, &heartbeat, !routes.is_empty());
         is_any_running |= !cluster::is_down(node) && matches!(heartbeat, Heartbeat::Current(_) | Heartbeat::Failing(_));
@@ -129,9 +136,9 @@ fn gateways(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Finding
         }
     }
     if !is_any_running && !routes.is_empty() {
-        let services = snapshot.all("Service").filter(|service| is_gateway_service(service));
+        let services = snapshot.all::<Service>().filter(|service| is_gateway_service(service));
         findings.add(
-            Problem::critical(ObjectRef::of(class), "NoGateway", "has no running gateway on any node")
+            Problem::critical(class, "NoGateway", "has no running gateway on any node")
                 .detail("No request reaches an Ingress or Gateway.")
                 .remedy("Run `systemctl status keelson-gateway` and `journalctl -u keelson-gateway` on the nodes.")
                 .affecting(routes.iter().cloned().chain(services.map(ObjectRef::of))),
@@ -141,7 +148,7 @@ fn gateways(snapshot: &Snapshot, heartbeats: &Heartbeats, findings: &mut Finding
 }
 
 /// These are warnings, because traffic moves to the other nodes.
-fn gateway(node: &Value, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Component, Option<Problem>) {
+fn gateway(node: &Node, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Component, Option<Problem>) {
     let state = |health, detail: &str| (Component::new(GATEWAY, health, detail), None);
     let warning = |reason, summary: &str| Problem::warning(ObjectRef::of(node), reason, summary);
     let unit = UnitState::of(GATEWAY, node);
@@ -159,7 +166,7 @@ fn gateway(node: &Value, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Compon
         Heartbeat::Missing => return state(Health::Off, "It has never run on this node."),
         _ if cluster::is_down(node) => return state(Health::Unknown, "The node is not ready."),
         Heartbeat::Current(lease) => {
-            let ports = lease["metadata"]["annotations"][PORTS_TAKEN_ANNOTATION].text();
+            let ports = lease.annotation(PORTS_TAKEN_ANNOTATION).unwrap_or_default();
             if ports.is_empty() || !has_routes {
                 return state(Health::Healthy, "");
             }
@@ -170,12 +177,12 @@ fn gateway(node: &Value, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Compon
         Heartbeat::Failing(text) => warning("GatewayFailing", "has a gateway that is failing")
             .detail(format!("Last reported: {text}"))
             .remedy("Run `journalctl -u keelson-gateway` on the node."),
-        Heartbeat::Expired(lease) if unit.is_some() => down()
-            .detail("Its heartbeat has stopped.")
-            .since(&lease["spec"]["renewTime"]),
+        Heartbeat::Expired(lease) if unit.is_some() => {
+            down().detail("Its heartbeat has stopped.").since(&renewed_text(lease))
+        }
         Heartbeat::Expired(lease) => warning("NoGatewayHeartbeat", "has no heartbeat from its gateway")
             .detail("It has failed or was disabled.")
-            .since(&lease["spec"]["renewTime"])
+            .since(&renewed_text(lease))
             .remedy(format!(
                 "Run `systemctl status keelson-gateway` on the node. If you disabled it, run `{}`.",
                 crate::command("kubectl delete lease -n kube-system", &[lease.name()])
@@ -184,32 +191,37 @@ fn gateway(node: &Value, heartbeat: &Heartbeat<'_>, has_routes: bool) -> (Compon
     (Component::new(GATEWAY, Health::Failing, &problem.detail), Some(problem))
 }
 
-fn own_classes<'a>(snapshot: &'a Snapshot, kind: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    snapshot
-        .all(kind)
-        .filter(|class| class["spec"]["controller"] == CONTROLLER || class["spec"]["controllerName"] == CONTROLLER)
+fn own_ingress_classes(snapshot: &Snapshot) -> impl Iterator<Item = &IngressClass> {
+    let classes = snapshot.all::<IngressClass>();
+    classes.filter(|class| text(&class.spec().controller) == CONTROLLER)
+}
+
+fn own_gateway_classes(snapshot: &Snapshot) -> impl Iterator<Item = &View<GatewayClass>> {
+    let classes = snapshot.views::<GatewayClass>("GatewayClass");
+    classes.filter(|class| class.body.spec.controller_name == CONTROLLER)
 }
 
 /// The Ingresses, Gateways and routes that depend on Keelson's gateway.
 fn served_routes(snapshot: &Snapshot) -> HashSet<ObjectRef> {
-    let ingress_classes: HashSet<&str> = own_classes(snapshot, "IngressClass").map(Json::name).collect();
-    let gateway_classes: HashSet<&str> = own_classes(snapshot, "GatewayClass").map(Json::name).collect();
-    let is_default = own_classes(snapshot, "IngressClass")
-        .any(|class| class["metadata"]["annotations"]["ingressclass.kubernetes.io/is-default-class"] == "true");
-    let ingresses = snapshot.all("Ingress").filter(|ingress| {
-        let legacy_class = ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].as_str();
-        let class = ingress["spec"]["ingressClassName"].as_str().or(legacy_class);
+    let ingress_classes: HashSet<&str> = own_ingress_classes(snapshot).map(Object::name).collect();
+    let gateway_classes: HashSet<&str> = own_gateway_classes(snapshot).map(|class| class.name()).collect();
+    let is_default = own_ingress_classes(snapshot)
+        .any(|class| class.annotation("ingressclass.kubernetes.io/is-default-class") == Some("true"));
+    let ingresses = snapshot.all::<Ingress>().filter(|ingress| {
+        let legacy_class = ingress.annotation("kubernetes.io/ingress.class");
+        let class = ingress.spec().ingress_class_name.as_deref().or(legacy_class);
         class.map_or(is_default, |class| ingress_classes.contains(class))
     });
     let gateways = snapshot
-        .all("Gateway")
-        .filter(|gateway| gateway_classes.contains(gateway["spec"]["gatewayClassName"].text()));
-    let routes = snapshot
-        .all("HTTPRoute")
-        .chain(snapshot.all("GRPCRoute"))
-        .filter(|route| {
-            let parents = route["status"]["parents"].items();
-            parents.iter().any(|parent| parent["controllerName"] == CONTROLLER)
-        });
-    ingresses.chain(gateways).chain(routes).map(ObjectRef::of).collect()
+        .views::<Gateway>("Gateway")
+        .filter(|gateway| gateway_classes.contains(gateway.body.spec.gateway_class_name.as_str()));
+    let routes = snapshot.routes().filter(|route| {
+        let parents = items(&route.body.status.parents);
+        parents.iter().any(|parent| parent.controller_name == CONTROLLER)
+    });
+    ingresses
+        .map(ObjectRef::of)
+        .chain(gateways.map(ObjectRef::of))
+        .chain(routes.map(ObjectRef::of))
+        .collect()
 }

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use serde_json::Value;
-
 use super::containers;
+use crate::conditions::HasConditions;
+use crate::fields::{HasStatus, age, text};
 use crate::findings::Findings;
-use crate::json::Json;
 use crate::pod::Pod;
 use crate::snapshot::Snapshot;
+use crate::workload::Workload;
 use crate::{FixAction, ObjectRef, Problem};
 
 const RECENT_SECONDS: i64 = 10 * 60;
@@ -19,7 +19,7 @@ const EXPECTED_REASONS: [&str; 3] = ["Terminated", "NodeShutdown", "Preempting"]
 pub(super) fn check(snapshot: &Snapshot, serving: &HashSet<ObjectRef>, findings: &mut Findings) {
     let mut groups: BTreeMap<(ObjectRef, &str), Vec<&Pod>> = BTreeMap::new();
     for pod in snapshot.pods().filter(|pod| is_recent_failure(snapshot, pod)) {
-        let reason = pod.full["status"]["reason"].text();
+        let reason = text(&pod.full().status().reason);
         groups.entry((snapshot.workload(pod), reason)).or_default().push(pod);
     }
     if groups.is_empty() {
@@ -31,7 +31,8 @@ pub(super) fn check(snapshot: &Snapshot, serving: &HashSet<ObjectRef>, findings:
         let Some(last) = pods.iter().min_by_key(|pod| failure_age(snapshot, pod)) else {
             continue;
         };
-        let is_short = snapshot.find(&workload).is_some_and(lacks_replicas);
+        let found = snapshot.find(&workload).and_then(Workload::of);
+        let is_short = found.is_some_and(|found| found.lacks_replicas());
         let is_current = last
             .controller()
             .is_some_and(|owner| running_revisions.contains(&owner));
@@ -47,25 +48,18 @@ pub(super) fn check(snapshot: &Snapshot, serving: &HashSet<ObjectRef>, findings:
 /// A Job has its own rule, and its own limit on failures.
 fn is_recent_failure(snapshot: &Snapshot, pod: &Pod) -> bool {
     pod.status.phase == "Failed"
+        && pod.has_full()
         && pod.metadata.deletion_timestamp.is_none()
         && pod.controller().is_some_and(|owner| owner.kind != "Job")
-        && !EXPECTED_REASONS.contains(&pod.full["status"]["reason"].text())
+        && !EXPECTED_REASONS.contains(&text(&pod.full().status().reason))
         && failure_age(snapshot, pod) < RECENT_SECONDS
 }
 
 fn failure_age(snapshot: &Snapshot, pod: &Pod) -> i64 {
-    let conditions = pod.full["status"]["conditions"].items().iter();
-    conditions
-        .map(|condition| &condition["lastTransitionTime"])
-        .filter(|time| time.is_string())
-        .map(|time| time.age(snapshot.now))
-        .fold(snapshot.age(&pod.full), i64::min)
-}
-
-fn lacks_replicas(workload: &Value) -> bool {
-    let status = &workload["status"];
-    status["readyReplicas"].number() < workload["spec"]["replicas"].number()
-        || status["unavailableReplicas"].number() > 0
+    let changes = pod.full().conditions().filter_map(|condition| condition.since);
+    changes
+        .map(|time| age(Some(time), snapshot.now))
+        .fold(snapshot.age(pod.full()), i64::min)
 }
 
 fn describe(workload: ObjectRef, reason: &str, last: &Pod, count: usize) -> Problem {
@@ -74,7 +68,7 @@ fn describe(workload: ObjectRef, reason: &str, last: &Pod, count: usize) -> Prob
     } else {
         format!("{count} pods")
     };
-    let message = last.full["status"]["message"].text();
+    let message = text(&last.full().status().message);
     let problem = match reason {
         "Evicted" => Problem::warning(
             workload,

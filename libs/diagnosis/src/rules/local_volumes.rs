@@ -1,18 +1,19 @@
 //! The data, backups and restores of the built-in provisioner's volumes.
 
+use api::Object;
+use api::core::v1::PersistentVolume;
 use jiff::Timestamp;
 use keelson_api::names::VOLUME_NODE_LABEL;
 use local_volumes::moves::{MovePhase, MoveState, MoveStatus};
 use local_volumes::state::{PendingRestore, RunningMove, VolumeState};
 use local_volumes::{JsonAnnotation as _, Progress};
-use serde_json::Value;
 
 use super::storage::lacks_node;
 use crate::findings::Findings;
-use crate::json::Json;
+use crate::object::AnyObject;
 use crate::report::shortened;
 use crate::snapshot::Snapshot;
-use crate::volumes::{claim_of, is_internal, is_local, state_of, with_percent};
+use crate::volumes::{claim_name, claim_of, is_internal, is_local, state_of, with_percent};
 use crate::{FixAction, ObjectRef, Problem};
 
 /// The problems that keep pods from using a volume.
@@ -53,7 +54,7 @@ pub(super) fn backups(snapshot: &Snapshot, findings: &mut Findings) {
 }
 
 /// What to do about a claim whose node is gone, if its volume has a backup.
-pub(super) fn remedy_for_lost_node(snapshot: &Snapshot, volume: &Value) -> Option<String> {
+pub(super) fn remedy_for_lost_node(snapshot: &Snapshot, volume: &PersistentVolume) -> Option<String> {
     let backup = state_of(snapshot, volume).status.last_good?;
     Some(format!(
         "Join that host again under the same name, or run `keelson volume restore --lost` to restore the backup of {} on another node.",
@@ -62,8 +63,8 @@ pub(super) fn remedy_for_lost_node(snapshot: &Snapshot, volume: &Value) -> Optio
 }
 
 /// A move keeps its source if the target is lost first. Empty if the volume was not moved.
-pub(super) fn note_on_previous_node(volume: &Value) -> &'static str {
-    match MoveStatus::from_object(volume) {
+pub(super) fn note_on_previous_node(volume: &PersistentVolume) -> &'static str {
+    match MoveStatus::from_annotations(volume.annotations()) {
         Some(status) if status.state == MoveState::Installed => {
             " It was moved there. Look in its previous node's volume directory first: an unfinished move keeps a copy."
         }
@@ -72,27 +73,27 @@ pub(super) fn note_on_previous_node(volume: &Value) -> &'static str {
 }
 
 struct LocalVolume<'a> {
-    object: &'a Value,
+    object: &'a PersistentVolume,
     /// Its claim, or itself if it has none.
     subject: ObjectRef,
     state: VolumeState,
 }
 
 fn local_volumes(snapshot: &Snapshot) -> impl Iterator<Item = LocalVolume<'_>> {
-    let volumes = snapshot.all("PersistentVolume");
+    let volumes = snapshot.all::<PersistentVolume>();
     volumes
         .filter(|volume| is_local(volume) && !is_internal(volume))
         .filter_map(|volume| {
             let claim = claim_of(snapshot, volume);
             // It may belong to a namespace whose claims were not read.
-            let namespace = volume["spec"]["claimRef"]["namespace"].text();
+            let (namespace, _) = claim_name(volume);
             let knows_claims = snapshot.knows("PersistentVolumeClaim") && !snapshot.budgets.is_exhausted(namespace);
             if claim.is_none() && !(snapshot.is_whole_cluster() && knows_claims) {
                 return None;
             }
             Some(LocalVolume {
                 object: volume,
-                subject: ObjectRef::of(claim.unwrap_or(volume)),
+                subject: claim.map_or_else(|| ObjectRef::of(volume), ObjectRef::of),
                 state: state_of(snapshot, volume),
             })
         })
@@ -100,13 +101,13 @@ fn local_volumes(snapshot: &Snapshot) -> impl Iterator<Item = LocalVolume<'_>> {
 
 impl LocalVolume<'_> {
     fn node(&self) -> &str {
-        self.object["metadata"]["labels"][VOLUME_NODE_LABEL].text()
+        self.object.label(VOLUME_NODE_LABEL).unwrap_or_default()
     }
 
     /// The command `keelson volume ACTION` for this volume.
     fn command(&self, action: &str) -> String {
-        let claim = &self.object["spec"]["claimRef"];
-        let claim = format!("{}/{}", claim["namespace"].text(), claim["name"].text());
+        let (namespace, name) = claim_name(self.object);
+        let claim = format!("{namespace}/{name}");
         format!("`{}`", crate::command("keelson volume", &[action, &claim]))
     }
 
@@ -197,7 +198,7 @@ impl LocalVolume<'_> {
         let problem = match missed {
             Some(deadline) => self
                 .warning("VolumeBackupOverdue", "is overdue for a backup")
-                .since(&deadline.to_string().into()),
+                .since_time(Some(deadline)),
             None if error.is_some() => self.warning("VolumeBackupFailed", "could not be backed up"),
             None => return None,
         };
@@ -237,7 +238,7 @@ impl LocalVolume<'_> {
                 "VolumeVerificationOverdue",
                 "has backups that were not verified in the last 3 days",
             )
-            .since(&deadline.to_string().into())
+            .since_time(Some(deadline))
             .detail(detail)
             .remedy(format!(
                 "Run {command}. keelson-agent does this after the daily backup; see `keelson status` and `journalctl -u keelson-volume-maintenance`."

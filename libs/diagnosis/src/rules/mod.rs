@@ -15,6 +15,9 @@ mod services;
 pub(crate) mod storage;
 mod workloads;
 
+use api::core::v1::{Node, PersistentVolumeClaim};
+
+use crate::fields::HasSpec;
 use crate::findings::Findings;
 use crate::ports::SuspectPort;
 use crate::snapshot::Snapshot;
@@ -51,7 +54,7 @@ pub(crate) fn evaluate(snapshot: &Snapshot) -> (Findings, Vec<SuspectPort>) {
 /// Only the rules about the data of volumes.
 pub(crate) fn evaluate_volumes(snapshot: &Snapshot) -> Findings {
     let mut findings = Findings::new(snapshot.budgets.clone());
-    for claim in snapshot.all("PersistentVolumeClaim") {
+    for claim in snapshot.all::<PersistentVolumeClaim>() {
         if let Some(problem) = storage::without_node(snapshot, claim) {
             findings.add(problem);
         }
@@ -63,7 +66,7 @@ pub(crate) fn evaluate_volumes(snapshot: &Snapshot) -> Findings {
 
 fn finish(snapshot: &Snapshot, findings: Findings) -> Findings {
     let acknowledge = |problem: Problem| match snapshot.find(&problem.object) {
-        Some(object) => problem.about(object),
+        Some(object) => problem.about(object.meta()),
         None => problem,
     };
     findings.without_incomplete(acknowledge)
@@ -81,14 +84,16 @@ fn tally(snapshot: &Snapshot, findings: &mut Findings) {
     {
         let tally = count(
             snapshot
-                .all(kind)
+                .any_of(kind)
                 .map(|object| !findings.involves(&ObjectRef::of(object)))
                 .collect(),
         );
         findings.tallies.insert(kind, tally);
     }
     if snapshot.knows("Node") {
-        let states = snapshot.all("Node").map(|node| node["spec"]["unschedulable"] != true);
+        let states = snapshot
+            .all::<Node>()
+            .map(|node| node.spec().unschedulable != Some(true));
         findings.tallies.insert("SchedulableNode", count(states.collect()));
     }
     if snapshot.has_all_pods {

@@ -3,16 +3,16 @@
 use std::collections::HashMap;
 use std::ptr;
 
-use serde_json::Value;
+use api::networking::v1::{NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort};
 
-use crate::json::Json;
+use crate::fields::{HasSpec, items, text};
 use crate::pod::Pod;
 use crate::snapshot::Snapshot;
 
 pub(super) struct Policies<'a> {
     snapshot: &'a Snapshot,
     /// By the address of an ingress rule: whether any of its peers may exist.
-    has_clients: HashMap<*const Value, bool>,
+    has_clients: HashMap<*const NetworkPolicyIngressRule, bool>,
     /// The most recent pod, since all ports of a Service usually lead to the same one.
     last: Option<(&'a Pod, Isolation<'a>)>,
 }
@@ -21,7 +21,7 @@ pub(super) struct Policies<'a> {
 #[derive(Default)]
 struct Isolation<'a> {
     /// The policy to report, or `None` if every port is open.
-    policy: Option<&'a Value>,
+    policy: Option<&'a NetworkPolicy>,
     /// Sorted and disjoint.
     open: Vec<PortRange<'a>>,
 }
@@ -29,8 +29,8 @@ struct Isolation<'a> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PortRange<'a> {
     protocol: &'a str,
-    first: i64,
-    last: i64,
+    first: i32,
+    last: i32,
 }
 
 impl<'a> Policies<'a> {
@@ -43,7 +43,7 @@ impl<'a> Policies<'a> {
     }
 
     /// A policy that isolates the pod, if no policy opens the port.
-    pub fn blocking(&mut self, pod: &'a Pod, port: i64, protocol: &str) -> Option<&'a Value> {
+    pub fn blocking(&mut self, pod: &'a Pod, port: i32, protocol: &str) -> Option<&'a NetworkPolicy> {
         if pod.spec.host_network {
             return None;
         }
@@ -59,19 +59,15 @@ impl<'a> Policies<'a> {
     }
 
     fn isolation(&mut self, pod: &Pod) -> Isolation<'a> {
-        let isolates = |policy: &&Value| {
-            let spec = &policy["spec"];
-            spec["policyTypes"].items().iter().any(|kind| kind == "Ingress") && pod.matches(&spec["podSelector"])
-        };
         let namespace = &pod.metadata.namespace;
-        let policies: Vec<&Value> = self
+        let policies: Vec<&NetworkPolicy> = self
             .snapshot
-            .within("NetworkPolicy", namespace)
-            .filter(isolates)
+            .within::<NetworkPolicy>(namespace)
+            .filter(|policy| isolates(policy, pod, "Ingress"))
             .collect();
         let mut open = Vec::new();
-        for rule in policies.iter().flat_map(|policy| policy["spec"]["ingress"].items()) {
-            let ports = rule["ports"].items();
+        for rule in policies.iter().flat_map(|policy| items(&policy.spec().ingress)) {
+            let ports = items(&rule.ports);
             if !pod.budget.spend(1 + ports.len()) {
                 return Isolation::default();
             }
@@ -94,20 +90,20 @@ impl<'a> Policies<'a> {
         // The mistake is more likely in a policy with rules than in a default deny.
         let policy = policies
             .into_iter()
-            .max_by_key(|policy| policy["spec"]["ingress"].items().len());
+            .max_by_key(|policy| items(&policy.spec().ingress).len());
         Isolation { policy, open }
     }
 
-    fn has_clients(&mut self, rule: &Value, namespace: &str) -> bool {
-        let may_exist = |peer: &Value| {
-            peer["ipBlock"].is_object()
-                || peer["namespaceSelector"].is_object()
+    fn has_clients(&mut self, rule: &NetworkPolicyIngressRule, namespace: &str) -> bool {
+        let may_exist = |peer: &NetworkPolicyPeer| {
+            peer.ip_block.is_some()
+                || peer.namespace_selector.is_some()
                 || self
                     .snapshot
                     .active_pods(namespace)
-                    .any(|client| client.matches(&peer["podSelector"]))
+                    .any(|client| client.matches(peer.pod_selector.as_ref()))
         };
-        let peers = rule["from"].items();
+        let peers = items(&rule.from);
         *self
             .has_clients
             .entry(ptr::from_ref(rule))
@@ -116,28 +112,28 @@ impl<'a> Policies<'a> {
 }
 
 /// A policy that limits the connections that the pod may open.
-pub(super) fn egress_policy<'a>(snapshot: &'a Snapshot, pod: &Pod) -> Option<&'a Value> {
+pub(super) fn egress_policy<'a>(snapshot: &'a Snapshot, pod: &Pod) -> Option<&'a NetworkPolicy> {
     snapshot
-        .within("NetworkPolicy", &pod.metadata.namespace)
-        .find(|policy| {
-            let spec = &policy["spec"];
-            !pod.spec.host_network
-                && spec["policyTypes"].items().iter().any(|kind| kind == "Egress")
-                && pod.matches(&spec["podSelector"])
-        })
+        .within::<NetworkPolicy>(&pod.metadata.namespace)
+        .find(|policy| !pod.spec.host_network && isolates(policy, pod, "Egress"))
+}
+
+fn isolates(policy: &NetworkPolicy, pod: &Pod, direction: &str) -> bool {
+    let spec = policy.spec();
+    items(&spec.policy_types).iter().any(|kind| kind == direction) && pod.matches(spec.pod_selector.as_ref())
 }
 
 /// `None` for a named port that the pod does not have.
-fn port_range<'a>(entry: &'a Value, pod: &Pod) -> Option<PortRange<'a>> {
-    let protocol = entry["protocol"].text();
-    if entry["port"].is_null() {
+fn port_range<'a>(entry: &'a NetworkPolicyPort, pod: &Pod) -> Option<PortRange<'a>> {
+    let protocol = text(&entry.protocol);
+    if entry.port.is_none() {
         return Some(PortRange {
             protocol,
             first: 0,
-            last: i64::MAX,
+            last: i32::MAX,
         });
     }
-    let first = pod.resolve_port(&entry["port"])?;
-    let last = entry["endPort"].as_i64().unwrap_or(first);
+    let first = pod.resolve_port(entry.port.as_ref())?;
+    let last = entry.end_port.unwrap_or(first);
     Some(PortRange { protocol, first, last })
 }

@@ -2,12 +2,17 @@
 
 use std::collections::HashSet;
 
+use api::Object;
+use api::core::v1::Node;
+
 use super::network_policies::egress_policy;
 use super::{PROGRESS_SECONDS, cluster, containers, scheduling};
+use crate::conditions::HasConditions;
+use crate::fields::{HasSpec, HasStatus, age, items, text, time};
 use crate::findings::Findings;
-use crate::json::{Json, listed};
 use crate::pod::Pod;
 use crate::snapshot::Snapshot;
+use crate::text::listed;
 use crate::{FixAction, ObjectRef, Problem};
 
 /// Problems that an unreachable dependency can cause.
@@ -24,7 +29,7 @@ pub(super) fn serving_workloads(snapshot: &Snapshot) -> HashSet<ObjectRef> {
     let mut serving = HashSet::new();
     for pod in snapshot.pods().filter(|pod| pod.is_active() && pod.is_ready()) {
         let workload = snapshot.workload(pod);
-        if pod.full.is_null() || containers::cause(snapshot, pod, &workload).is_none() {
+        if !pod.has_full() || containers::cause(snapshot, pod, &workload).is_none() {
             serving.insert(workload);
         }
     }
@@ -35,9 +40,9 @@ pub(super) fn check(snapshot: &Snapshot, serving: &HashSet<ObjectRef>, findings:
     for pod in snapshot.pods() {
         let is_finished = matches!(&*pod.status.phase, "Succeeded" | "Failed");
         let dead_node = snapshot
-            .get("Node", "", &pod.spec.node_name)
+            .get::<Node>("", &pod.spec.node_name)
             .filter(|node| !is_finished && cluster::is_down(node));
-        if dead_node.is_none() && pod.full.is_null() {
+        if dead_node.is_none() && !pod.has_full() {
             continue;
         }
         let workload = snapshot.workload(pod);
@@ -45,20 +50,20 @@ pub(super) fn check(snapshot: &Snapshot, serving: &HashSet<ObjectRef>, findings:
         if let Some(node) = dead_node {
             findings.propagate(&ObjectRef::of(node), &victims);
         } else if pod.metadata.deletion_timestamp.is_some() {
-            if pod.full["metadata"]["deletionTimestamp"].age(snapshot.now) > PROGRESS_SECONDS {
-                findings.add(cluster::stuck_terminating(pod.reference(), &pod.full).about(&pod.full));
+            if age(time(&pod.full().metadata.deletion_timestamp), snapshot.now) > PROGRESS_SECONDS {
+                findings.add(cluster::stuck_terminating(pod.reference(), pod.full()).about(&pod.full().metadata));
             }
         } else if is_finished {
             // Those of a controller are grouped in `failed_pods`.
             if pod.controller().is_none() {
-                findings.add(failed(pod).about(&pod.full));
+                findings.add(failed(pod).about(&pod.full().metadata));
             }
         } else if !waits_for_claim(snapshot, pod, &victims, findings)
             && let Some(mut problem) = cause(snapshot, pod, &workload)
         {
             let revision = snapshot
                 .find(&workload)
-                .and_then(|found| found["metadata"]["annotations"]["deployment.kubernetes.io/revision"].as_str());
+                .and_then(|found| found.annotation("deployment.kubernetes.io/revision"));
             if workload.kind == "Deployment"
                 && problem.object == workload
                 && revision.is_some_and(|revision| revision != "1")
@@ -75,7 +80,7 @@ pub(super) fn check(snapshot: &Snapshot, serving: &HashSet<ObjectRef>, findings:
                 problem = problem.critical_if(false);
             }
             if workload.kind == "Pod" && problem.object == workload {
-                problem = problem.about(&pod.full);
+                problem = problem.about(&pod.full().metadata);
             }
             findings.add(with_network_policy(snapshot, pod, problem).affecting(victims));
         }
@@ -86,7 +91,7 @@ fn with_network_policy(snapshot: &Snapshot, pod: &Pod, problem: Problem) -> Prob
     if !APPLICATION_FAILURES.contains(&problem.reason) {
         return problem;
     }
-    let problem = match snapshot.denial(&pod.full) {
+    let problem = match snapshot.denial(pod.full()) {
         Some(denial) => {
             let detail = format!("{} {}.", problem.detail, denial.message);
             problem.detail(detail.trim_start())
@@ -105,12 +110,8 @@ fn with_network_policy(snapshot: &Snapshot, pod: &Pod, problem: Problem) -> Prob
 }
 
 fn waits_for_claim(snapshot: &Snapshot, pod: &Pod, victims: &[ObjectRef], findings: &mut Findings) -> bool {
-    let volumes = pod.full["spec"]["volumes"]
-        .items()
-        .iter()
-        .filter(|_| pod.status.phase == "Pending");
     let mut waits = false;
-    for name in volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str()) {
+    for name in pod.claims().filter(|_| pod.status.phase == "Pending") {
         let claim = ObjectRef::core("PersistentVolumeClaim", &pod.metadata.namespace, name);
         if snapshot.lacks(&claim.kind, &claim.namespace, name) {
             findings.add(containers::not_found(claim.clone()));
@@ -121,14 +122,14 @@ fn waits_for_claim(snapshot: &Snapshot, pod: &Pod, victims: &[ObjectRef], findin
 }
 
 fn failed(pod: &Pod) -> Problem {
-    let status = &pod.full["status"];
-    let (reason, summary) = if status["reason"] == "Evicted" {
+    let status = pod.full().status();
+    let (reason, summary) = if text(&status.reason) == "Evicted" {
         ("Evicted", "was evicted")
     } else {
         ("PodFailed", "has failed")
     };
     let problem = Problem::warning(pod.reference(), reason, summary)
-        .detail(status["message"].text())
+        .detail(text(&status.message))
         .remedy("No controller will replace it. Fix the cause, delete the pod and create it again.")
         .fix(FixAction::Delete);
     containers::with_exit(problem, pod)
@@ -136,7 +137,7 @@ fn failed(pod: &Pod) -> Problem {
 
 fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem> {
     if pod.spec.node_name.is_empty() {
-        return scheduling::cause(snapshot, &pod.full, workload.clone());
+        return scheduling::cause(snapshot, pod, workload.clone());
     }
     if let Some(problem) = containers::cause(snapshot, pod, workload) {
         return Some(problem);
@@ -144,14 +145,14 @@ fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem
     if pod.is_ready() {
         return None;
     }
-    let has_started = containers::statuses(pod).any(|status| !status["state"]["waiting"].is_object());
+    let has_started = containers::statuses(pod).any(|status| containers::waiting(status).is_none());
     let setup = [
         "FailedMount",
         "FailedAttachVolume",
         "FailedMapVolume",
         "FailedCreatePodSandBox",
     ];
-    if let Some(event) = snapshot.warning(&pod.full, |event| !has_started && setup.contains(&&*event.reason)) {
+    if let Some(event) = snapshot.warning(pod.full(), |event| !has_started && setup.contains(&&*event.reason)) {
         let problem = match &*event.reason {
             "FailedCreatePodSandBox" => Problem::critical(
                 workload.clone(),
@@ -173,13 +174,11 @@ fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem
                 .detail(&event.message),
         );
     }
-    let ready = pod.full.condition("Ready");
-    let since = &ready["lastTransitionTime"];
-    let waited = if since.is_string() {
-        since.age(snapshot.now)
-    } else {
-        snapshot.age(&pod.full)
-    };
+    let ready = pod.full().condition("Ready");
+    let waited = age(
+        ready.since.or(time(&pod.full().metadata.creation_timestamp)),
+        snapshot.now,
+    );
     if waited <= PROGRESS_SECONDS || containers::is_starting(snapshot, pod) {
         return None;
     }
@@ -188,23 +187,22 @@ fn cause(snapshot: &Snapshot, pod: &Pod, workload: &ObjectRef) -> Option<Problem
             .condition(ready)
             .fix_other(FixAction::Open, pod.reference())
     };
-    let mut initializers = containers::statuses_in(pod, &["initContainerStatuses"]);
+    let mut initializers = containers::init_statuses(pod);
     if let Some(status) =
-        initializers.rfind(|status| pod.status.phase == "Pending" && status["state"]["running"].is_object())
+        initializers.rfind(|status| pod.status.phase == "Pending" && containers::running(status).is_some())
     {
-        let summary = format!("is waiting for init container {}", status["name"].text());
+        let summary = format!("is waiting for init container {}", status.name);
         return Some(
             problem("InitContainerRunning", &summary)
                 .remedy("Check its log for what it is waiting for.")
                 .log(containers::log_of(pod, status, false)),
         );
     }
-    if ready["reason"] == "ReadinessGatesNotReady" {
+    if ready.reason == "ReadinessGatesNotReady" {
         let gates = listed(
-            pod.full["spec"]["readinessGates"]
-                .items()
+            items(&pod.full().spec().readiness_gates)
                 .iter()
-                .map(|gate| gate["conditionType"].text()),
+                .map(|gate| &gate.condition_type),
         );
         return Some(
             problem("ReadinessGatesNotReady", "is waiting for a readiness gate")

@@ -2,33 +2,41 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use serde_json::Value;
+use api::Object;
+use api::core::v1::{Service, ServicePort};
+use api::meta::IntOrString;
+use api::networking::v1::{Ingress, IngressClass};
 
-use super::{PROGRESS_SECONDS, containers};
+use super::{PROGRESS_SECONDS, containers, services};
+use crate::conditions::{Condition, HasConditions};
+use crate::fields::{HasSpec, HasStatus, items, text};
 use crate::findings::Findings;
-use crate::json::{Json, listed};
+use crate::object::AnyObject;
 use crate::snapshot::Snapshot;
+use crate::text::{listed, port_text};
+use crate::views::{Gateway, Reference, Status};
 use crate::{FixAction, ObjectRef, Problem};
 
 /// The routes that lead to each port of a Service.
-pub(super) type RoutesByPort = BTreeMap<i64, BTreeSet<ObjectRef>>;
+pub(super) type RoutesByPort = BTreeMap<i32, BTreeSet<ObjectRef>>;
 /// By Service.
 pub(super) type Backends = HashMap<ObjectRef, RoutesByPort>;
 
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) -> Backends {
     let mut backends = Backends::new();
-    for gateway in snapshot.all("Gateway") {
-        let listeners = gateway["status"]["listeners"].items().iter();
+    for gateway in snapshot.views::<Gateway>("Gateway") {
+        let status = &gateway.body.status;
+        let listeners = items(&status.listeners).iter();
         let problem = |summary| Problem::critical(ObjectRef::of(gateway), "GatewayNotProgrammed", summary);
-        let accepted = gateway.condition("Accepted");
-        if let Some(condition) = listeners.chain([&gateway["status"]]).find_map(failed_condition) {
+        let accepted = status.condition("Accepted");
+        if let Some(condition) = listeners.chain([status]).find_map(failed_condition) {
             findings.add(
                 problem("is not serving all of its listeners")
                     .condition(condition)
                     .remedy("Correct what the message names.")
                     .edit("listeners"),
             );
-        } else if accepted["status"] != "True" && snapshot.age(gateway) > PROGRESS_SECONDS {
+        } else if accepted.status != "True" && snapshot.age(gateway) > PROGRESS_SECONDS {
             findings.add(
                 problem("has not been accepted by a controller")
                     .remedy("Check `gatewayClassName`, and that the class's controller is running.")
@@ -36,22 +44,24 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) -> Backends {
             );
         }
     }
-    for ingress in snapshot.all("Ingress") {
-        let paths = ingress["spec"]["rules"]
-            .items()
-            .iter()
-            .flat_map(|rule| rule["http"]["paths"].items());
-        let all = paths
-            .map(|path| &path["backend"])
-            .chain([&ingress["spec"]["defaultBackend"]]);
+    for ingress in snapshot.all::<Ingress>() {
+        let spec = ingress.spec();
+        let rules = items(&spec.rules).iter().filter_map(|rule| rule.http.as_ref());
+        let paths = rules.flat_map(|http| &http.paths);
+        let all = paths.map(|path| &path.backend).chain(&spec.default_backend);
         let mut seen = HashSet::new();
-        for backend in all
-            .filter_map(|backend| backend.get("service"))
-            .filter(|backend| seen.insert(*backend))
-        {
-            let service = ObjectRef::core("Service", ingress.namespace(), backend["name"].text());
-            let port = backend["port"].get("name").unwrap_or(&backend["port"]["number"]);
-            link(snapshot, ingress, service, port, &mut backends, findings);
+        for backend in all.filter_map(|backend| backend.service.as_ref()) {
+            let name = backend.port.as_ref().map_or("", |port| text(&port.name));
+            let number = backend.port.as_ref().and_then(|port| port.number);
+            if !seen.insert((&backend.name, name, number)) {
+                continue;
+            }
+            let service = ObjectRef::core("Service", ingress.namespace(), &backend.name);
+            let port = match name {
+                "" => number.map(IntOrString::Int),
+                _ => Some(IntOrString::String(name.to_owned())),
+            };
+            link(snapshot, ingress, service, port.as_ref(), &mut backends, findings);
         }
         if !findings.has_reason(&ObjectRef::of(ingress), "NoGateway")
             && let Some(problem) = unserved(snapshot, ingress)
@@ -59,26 +69,25 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) -> Backends {
             findings.add(problem);
         }
     }
-    for route in ["HTTPRoute", "GRPCRoute"].iter().flat_map(|kind| snapshot.all(kind)) {
-        let target = |api_version: &str, kind: &str, reference: &Value| {
-            let namespace = reference["namespace"].as_str().unwrap_or(route.namespace());
-            (reference["kind"].as_str().unwrap_or(kind) == kind)
-                .then(|| ObjectRef::new(api_version, kind, namespace, reference["name"].text()))
+    for route in snapshot.routes() {
+        let spec = &route.body.spec;
+        let target = |api_version: &str, kind: &str, reference: &Reference| {
+            let namespace = reference.namespace.as_deref().unwrap_or(route.namespace());
+            (reference.kind.as_deref().unwrap_or(kind) == kind)
+                .then(|| ObjectRef::new(api_version, kind, namespace, &reference.name))
         };
-        let failure = route["status"]["parents"].items().iter().find_map(failed_condition);
-        let is_permitted = failure.is_none_or(|condition| condition["reason"] != "RefNotPermitted");
-        for backend in route["spec"]["rules"]
-            .items()
-            .iter()
-            .flat_map(|rule| rule["backendRefs"].items())
-        {
-            if let Some(service) = target("v1", "Service", backend).filter(|_| is_permitted && backend["weight"] != 0) {
-                link(snapshot, route, service, &backend["port"], &mut backends, findings);
+        let failure = items(&route.body.status.parents).iter().find_map(failed_condition);
+        let is_permitted = failure.is_none_or(|condition| condition.reason != "RefNotPermitted");
+        for backend in spec.rules.iter().flat_map(|rule| &rule.backend_refs) {
+            let is_used = is_permitted && backend.weight != Some(0);
+            if let Some(service) = target("v1", "Service", backend).filter(|_| is_used) {
+                let port = backend.port.map(IntOrString::Int);
+                link(snapshot, route, service, port.as_ref(), &mut backends, findings);
             }
         }
         let reference = ObjectRef::of(route);
         if let Some(condition) = failure.filter(|_| !findings.involves(&reference)) {
-            let summary = format!("is rejected by its Gateway: {}", condition["reason"].text());
+            let summary = format!("is rejected by its Gateway: {}", condition.reason);
             findings.add(
                 Problem::critical(reference.clone(), "RouteRejected", summary)
                     .condition(condition)
@@ -86,10 +95,10 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) -> Backends {
                     .edit("spec"),
             );
         }
-        for gateway in route["spec"]["parentRefs"]
-            .items()
+        for gateway in spec
+            .parent_refs
             .iter()
-            .filter_map(|parent| target(route["apiVersion"].text(), "Gateway", parent))
+            .filter_map(|parent| target(&route.api_version, "Gateway", parent))
         {
             if snapshot.lacks("Gateway", &gateway.namespace, &gateway.name) {
                 findings.add(
@@ -108,21 +117,21 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) -> Backends {
     backends
 }
 
-fn failed_condition(status: &Value) -> Option<&Value> {
+fn failed_condition(status: &Status) -> Option<Condition<'_>> {
     let find = |kind: &&str| {
-        status["conditions"]
-            .items()
-            .iter()
-            .find(|condition| condition["type"] == *kind && condition["status"] == "False")
+        status
+            .conditions()
+            .find(|condition| condition.kind == *kind && condition.status == "False")
     };
     ["Accepted", "ResolvedRefs", "Programmed"].iter().find_map(find)
 }
 
-fn unserved(snapshot: &Snapshot, ingress: &Value) -> Option<Problem> {
-    if !ingress["status"]["loadBalancer"]["ingress"].items().is_empty() {
+fn unserved(snapshot: &Snapshot, ingress: &Ingress) -> Option<Problem> {
+    let balancer = ingress.status().load_balancer.as_ref();
+    if balancer.is_some_and(|balancer| !items(&balancer.ingress).is_empty()) {
         return None;
     }
-    let class = ingress["spec"]["ingressClassName"].text();
+    let class = text(&ingress.spec().ingress_class_name);
     let problem = if !class.is_empty() && snapshot.lacks("IngressClass", "", class) {
         Problem::critical(
             ObjectRef::of(ingress),
@@ -131,7 +140,7 @@ fn unserved(snapshot: &Snapshot, ingress: &Value) -> Option<Problem> {
         )
         .detail(format!(
             "IngressClasses: {}.",
-            listed(snapshot.all("IngressClass").map(Json::name))
+            listed(snapshot.all::<IngressClass>().map(Object::name))
         ))
     } else if snapshot.age(ingress) > PROGRESS_SECONDS {
         Problem::warning(ObjectRef::of(ingress), "NoAddress", "has no address").detail(snapshot.last_warning(ingress))
@@ -147,13 +156,14 @@ fn unserved(snapshot: &Snapshot, ingress: &Value) -> Option<Problem> {
 
 fn link(
     snapshot: &Snapshot,
-    route: &Value,
+    route: &dyn AnyObject,
     service: ObjectRef,
-    port: &Value,
+    port: Option<&IntOrString>,
     backends: &mut Backends,
     findings: &mut Findings,
 ) {
-    if snapshot.budgets.is_exhausted(route.namespace()) || snapshot.budgets.is_exhausted(&service.namespace) {
+    if snapshot.budgets.is_exhausted(text(&route.meta().namespace)) || snapshot.budgets.is_exhausted(&service.namespace)
+    {
         return;
     }
     let route = ObjectRef::of(route);
@@ -169,7 +179,7 @@ fn link(
         }
         let detail = format!(
             "Services in its namespace: {}.",
-            listed(snapshot.within("Service", &service.namespace).map(Json::name))
+            listed(snapshot.within::<Service>(&service.namespace).map(Object::name))
         );
         return findings.add(
             containers::not_found(service)
@@ -179,29 +189,38 @@ fn link(
         );
     }
     let Some(found) = snapshot
-        .find(&service)
-        .filter(|found| found["spec"]["type"] != "ExternalName")
+        .get::<Service>(&service.namespace, &service.name)
+        .filter(|found| !services::is_external_name(found))
     else {
         return;
     };
-    let ports = found["spec"]["ports"].items();
+    let ports = items(&found.spec().ports);
     if !snapshot.budgets.spend(&route.namespace, ports.len()) {
         return;
     }
-    match ports.iter().find(|own| own["port"] == *port || own["name"] == *port) {
+    let is_meant = |own: &&ServicePort| match port {
+        Some(IntOrString::Int(number)) => own.port == *number,
+        Some(IntOrString::String(name)) => text(&own.name) == name,
+        None => text(&own.name).is_empty(),
+    };
+    match ports.iter().find(is_meant) {
         Some(own) => {
             let routes = backends.entry(service).or_default();
-            routes.entry(own["port"].number()).or_default().insert(route);
+            routes.entry(own.port).or_default().insert(route);
         }
         None => findings.add(
             Problem::critical(
                 route,
                 "ServicePortNotFound",
-                format!("uses port {port}, which Service {} does not have", service.name),
+                format!(
+                    "uses port {}, which Service {} does not have",
+                    port_text(port),
+                    service.name
+                ),
             )
             .detail(format!(
                 "The Service's ports: {}.",
-                listed(ports.iter().map(|own| &own["port"]))
+                listed(ports.iter().map(|own| own.port))
             ))
             .remedy("Use the Service's `port`, not its `targetPort`.")
             .edit("port"),

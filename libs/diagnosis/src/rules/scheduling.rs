@@ -1,11 +1,14 @@
 //! Why a pod has no node.
 
-use serde_json::Value;
+use api::core::v1::{Node, PersistentVolumeClaim};
 use unstructured::quantity::Quantity;
 
 use super::{PROGRESS_SECONDS, REACTION_SECONDS, storage};
-use crate::json::{Json, listed, listed_pairs};
+use crate::conditions::HasConditions;
+use crate::fields::{HasSpec, HasStatus, entry, items, pairs, text};
+use crate::pod::Pod;
 use crate::snapshot::Snapshot;
+use crate::text::{listed, listed_pairs};
 use crate::{FixAction, ObjectRef, Problem};
 
 /// A phrase of the scheduler's message, the cause, the field and the remedy. Later filters come first: a node that
@@ -61,13 +64,14 @@ const CAUSES: [(&str, &str, &str, &str); 8] = [
     ),
 ];
 
-pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Option<Problem> {
-    let (scheduled, spec, age) = (pod.condition("PodScheduled"), &pod["spec"], snapshot.age(pod));
-    let gates = spec["schedulingGates"].items();
+pub(super) fn cause(snapshot: &Snapshot, pod: &Pod, workload: ObjectRef) -> Option<Problem> {
+    let full = pod.full();
+    let (scheduled, spec, age) = (full.condition("PodScheduled"), full.spec(), snapshot.age(full));
+    let gates = items(&spec.scheduling_gates);
     if !gates.is_empty() {
         let summary = format!(
             "is held by scheduling gate {}",
-            listed(gates.iter().map(|gate| gate["name"].text()))
+            listed(gates.iter().map(|gate| &gate.name))
         );
         return (age > PROGRESS_SECONDS).then(|| {
             Problem::warning(workload, "SchedulingGated", summary)
@@ -75,9 +79,11 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
                 .edit("schedulingGates")
         });
     }
-    if scheduled["status"] != "False" {
-        if let Some(node) = pod["status"]["nominatedNodeName"]
-            .as_str()
+    if scheduled.status != "False" {
+        if let Some(node) = full
+            .status()
+            .nominated_node_name
+            .as_deref()
             .filter(|node| !node.is_empty())
         {
             let summary = format!("is waiting for its volumes or devices on node {node}");
@@ -86,18 +92,14 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
                     .remedy("Check the events of its claims, and their drivers.")
             });
         }
-        let summary = format!("has not been seen by scheduler {}", spec["schedulerName"].text());
+        let summary = format!("has not been seen by scheduler {}", text(&spec.scheduler_name));
         return (age > REACTION_SECONDS).then(|| {
             Problem::critical(workload, "NoScheduler", summary)
                 .remedy("Check that this scheduler is running, or correct `schedulerName`.")
                 .edit("schedulerName")
         });
     }
-    let message = scheduled["message"]
-        .text()
-        .split(" preemption:")
-        .next()
-        .unwrap_or_default();
+    let message = scheduled.message.split(" preemption:").next().unwrap_or_default();
     let problem = |why: &str| {
         Problem::critical(workload, "Unschedulable", format!("cannot be scheduled: {why}"))
             .condition(scheduled)
@@ -105,7 +107,10 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
     };
     let details = format!(
         "`{}` shows how many nodes each reason rules out.",
-        crate::command("keelson why pod", &[pod.name(), "-n", pod.namespace()])
+        crate::command(
+            "keelson why pod",
+            &[pod.metadata.name.as_str(), "-n", pod.metadata.namespace.as_str()]
+        )
     );
     if let Some(node) = cordoned_volume_node(snapshot, pod, message) {
         return Some(
@@ -119,19 +124,20 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
     }
     if let Some((_, rest)) = message.split_once("Insufficient ") {
         let resource = rest.split([',', ' ']).next().unwrap_or_default().trim_end_matches('.');
-        let requests: Vec<&str> = spec["containers"]
-            .items()
+        let requests: Vec<&str> = spec
+            .containers
             .iter()
-            .chain([spec])
-            .filter_map(|part| part["resources"]["requests"][resource].as_str())
+            .map(|container| &container.resources)
+            .chain([&spec.resources])
+            .filter_map(|resources| Some(entry(&resources.as_ref()?.requests, resource)?.0.as_str()))
             .collect();
         let mut detail = message.to_owned();
         if !requests.is_empty() {
             detail += &format!(" Each pod requests {}.", requests.join(" + "));
         }
         let sizes = snapshot
-            .all("Node")
-            .filter_map(|node| node["status"]["allocatable"][resource].as_str());
+            .all::<Node>()
+            .filter_map(|node| Some(entry(&node.status().allocatable, resource)?.0.as_str()));
         if let Some(largest) = sizes.max_by_key(|size| Quantity::parse(size).map_or(0, |size| size.as_milli())) {
             detail += &format!(" The largest node has {largest} in total.");
         }
@@ -149,13 +155,19 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
             .find(|(phrase, ..)| lowercase.contains(&phrase.to_lowercase()))
         {
             Some((_, why, field @ "nodeSelector", remedy)) => problem(why)
-                .detail(format!("{message} Node selector: {}.", listed_pairs(&spec[field])))
+                .detail(format!(
+                    "{message} Node selector: {}.",
+                    listed_pairs(pairs(&spec.node_selector))
+                ))
                 .remedy(remedy)
                 .edit(field),
             Some((_, why, field, remedy)) => problem(why).remedy(remedy).edit(field),
             None if message.contains("were unschedulable") => {
                 let problem = problem("the nodes are cordoned").remedy("Uncordon a node.");
-                match snapshot.all("Node").find(|node| node["spec"]["unschedulable"] == true) {
+                match snapshot
+                    .all::<Node>()
+                    .find(|node| node.spec().unschedulable == Some(true))
+                {
                     Some(node) => problem.fix_other(FixAction::Uncordon, ObjectRef::of(node)),
                     None => problem,
                 }
@@ -165,17 +177,15 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Value, workload: ObjectRef) -> Op
     )
 }
 
-fn cordoned_volume_node<'a>(snapshot: &'a Snapshot, pod: &Value, message: &str) -> Option<&'a str> {
+fn cordoned_volume_node<'a>(snapshot: &'a Snapshot, pod: &Pod, message: &str) -> Option<&'a str> {
     if !message.contains("were unschedulable") || !message.to_lowercase().contains("volume") {
         return None;
     }
-    let volumes = pod["spec"]["volumes"].items().iter();
-    volumes
-        .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
-        .filter_map(|name| snapshot.get("PersistentVolumeClaim", pod.namespace(), name))
+    pod.claims()
+        .filter_map(|name| snapshot.get::<PersistentVolumeClaim>(&pod.metadata.namespace, name))
         .filter_map(|claim| storage::node_of_claim(snapshot, claim))
-        .find(|name| match snapshot.get("Node", "", name) {
-            Some(node) => node["spec"]["unschedulable"] == true,
+        .find(|name| match snapshot.get::<Node>("", name) {
+            Some(node) => node.spec().unschedulable == Some(true),
             None => !snapshot.knows("Node"),
         })
 }

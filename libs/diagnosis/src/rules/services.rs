@@ -3,16 +3,21 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use serde_json::Value;
+use api::Object;
+use api::core::v1::Service;
+use api::discovery::v1::EndpointSlice;
 
 use super::network_policies::Policies;
 use super::routes::{Backends, RoutesByPort};
-use super::{PROGRESS_SECONDS, REACTION_SECONDS, daemons, workloads};
+use super::{PROGRESS_SECONDS, REACTION_SECONDS, daemons};
+use crate::fields::{HasSpec, HasStatus, items, pairs, text};
 use crate::findings::{Findings, INVOLVEMENT_STEPS};
-use crate::json::{Json, between, listed, listed_pairs};
+use crate::object::AnyObject;
 use crate::pod::Pod;
 use crate::ports::SuspectPort;
 use crate::snapshot::Snapshot;
+use crate::text::{between, listed, listed_pairs, port_text};
+use crate::workload::{self, Workload};
 use crate::{FixAction, ObjectRef, Problem};
 
 pub(super) const BACKEND_UNREACHABLE: &str = "BackendUnreachable";
@@ -21,41 +26,52 @@ const MAX_UNREACHABLE_AGE_SECONDS: i64 = 6 * 60;
 /// How many pods of a Service are examined. Replicas are alike, and the work must not grow with Services × pods.
 const SAMPLE: usize = 20;
 /// Their usual servers log an HTTP request as an attack, or block its sender.
-const NON_HTTP_PORTS: [i64; 11] = [22, 25, 1433, 1521, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
+const NON_HTTP_PORTS: [i32; 11] = [22, 25, 1433, 1521, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
 
-fn selected<'a>(snapshot: &'a Snapshot, service: &'a Value) -> impl Iterator<Item = &'a Pod> {
-    let selector = service["spec"]["selector"].pairs();
+fn selected<'a>(snapshot: &'a Snapshot, service: &'a Service) -> impl Iterator<Item = &'a Pod> {
+    let selector = pairs(&service.spec().selector);
     snapshot
         .active_pods(service.namespace())
-        .filter(move |pod| !selector.is_empty() && pod.has_labels(&selector))
+        .filter(move |pod| !selector.is_empty() && pod.has_labels(selector))
+}
+
+pub(super) fn is_external_name(service: &Service) -> bool {
+    text(&service.spec().type_) == "ExternalName"
+}
+
+/// Whether it is a LoadBalancer without an external address.
+fn lacks_address(service: &Service) -> bool {
+    let balancer = service.status().load_balancer.as_ref();
+    text(&service.spec().type_) == "LoadBalancer" && balancer.is_none_or(|balancer| items(&balancer.ingress).is_empty())
 }
 
 /// Whether a Service is known to have no ready endpoint.
-pub(super) fn has_no_endpoints(snapshot: &Snapshot, service: &Value) -> bool {
-    let spec = &service["spec"];
-    if spec["type"] == "ExternalName" {
+pub(super) fn has_no_endpoints(snapshot: &Snapshot, service: &Service) -> bool {
+    let spec = service.spec();
+    if is_external_name(service) {
         return false;
     }
-    if !spec["selector"].pairs().is_empty() {
+    if !pairs(&spec.selector).is_empty() {
         return snapshot.has_all_pods
-            && !selected(snapshot, service).any(|pod| pod.is_ready() || spec["publishNotReadyAddresses"] == true);
+            && !selected(snapshot, service)
+                .any(|pod| pod.is_ready() || spec.publish_not_ready_addresses == Some(true));
     }
     // kube-proxy answers for the built-in DNS Service itself.
     if (service.namespace(), service.name()) == ("kube-system", "kube-dns") {
         return false;
     }
     let slices = snapshot
-        .within("EndpointSlice", service.namespace())
-        .filter(|slice| slice["metadata"]["labels"]["kubernetes.io/service-name"] == service.name());
-    snapshot.knows("EndpointSlice")
+        .within::<EndpointSlice>(service.namespace())
+        .filter(|slice| slice.label("kubernetes.io/service-name") == Some(service.name()));
+    snapshot.knows_all("EndpointSlice")
         && slices
-            .flat_map(|slice| slice["endpoints"].items())
-            .all(|endpoint| endpoint["conditions"]["ready"] == false)
+            .flat_map(|slice| items(&slice.endpoints))
+            .all(|endpoint| endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) == Some(false))
 }
 
 /// A gateway's event counts while the pod that it names is still ready.
-fn unreachable_backend(snapshot: &Snapshot, service: &Value) -> Option<Problem> {
-    let has_selector = !service["spec"]["selector"].pairs().is_empty();
+fn unreachable_backend(snapshot: &Snapshot, service: &Service) -> Option<Problem> {
+    let has_selector = !pairs(&service.spec().selector).is_empty();
     let is_ready = |endpoint: SocketAddr| {
         !has_selector || selected(snapshot, service).any(|pod| pod.is_ready() && pod.has_address(endpoint.ip()))
     };
@@ -67,7 +83,7 @@ fn unreachable_backend(snapshot: &Snapshot, service: &Value) -> Option<Problem> 
     Some(
         Problem::warning(ObjectRef::of(service), BACKEND_UNREACHABLE, summary)
             .detail(&event.message)
-            .since(&event.last_timestamp)
+            .since(text(&event.last_timestamp))
             .remedy("Check that the application listens on that port and that NetworkPolicies allow it. `keelson check` tests the network between the nodes.")
             .fix(FixAction::Open),
     )
@@ -77,10 +93,7 @@ pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Fin
     let mut suspects = Vec::new();
     let mut policies = Policies::new(snapshot);
     let no_routes = RoutesByPort::new();
-    for service in snapshot
-        .all("Service")
-        .filter(|service| service["spec"]["type"] != "ExternalName")
-    {
+    for service in snapshot.all::<Service>().filter(|service| !is_external_name(service)) {
         let reference = ObjectRef::of(service);
         if daemons::is_gateway_service(service) {
             if let Some(problem) = gateway_service(snapshot, service).filter(|_| !findings.involves(&reference)) {
@@ -98,10 +111,7 @@ pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Fin
         if findings.has_reason(&reference, "Rejected") {
             findings.propagate(&reference, &victims);
         }
-        for pod in selected(snapshot, service)
-            .filter(|pod| !pod.full.is_null())
-            .take(SAMPLE)
-        {
+        for pod in selected(snapshot, service).filter(|pod| pod.has_full()).take(SAMPLE) {
             is_explained |= findings.propagate(&pod.reference(), &victims);
         }
         if !has_no_endpoints(snapshot, service) {
@@ -109,10 +119,7 @@ pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Fin
         } else if is_settled && !is_explained {
             no_endpoints(snapshot, service, victims, findings);
         }
-        if is_settled
-            && service["spec"]["type"] == "LoadBalancer"
-            && service["status"]["loadBalancer"]["ingress"].items().is_empty()
-        {
+        if is_settled && lacks_address(service) {
             findings.add(
                 Problem::warning(reference, "LoadBalancerPending", "has no external address")
                     .detail(snapshot.last_warning(service))
@@ -125,7 +132,7 @@ pub(super) fn check(snapshot: &Snapshot, backends: &Backends, findings: &mut Fin
 }
 
 /// For a user who cannot read the heartbeats, this is the only sign that the gateways are down.
-fn gateway_service(snapshot: &Snapshot, service: &Value) -> Option<Problem> {
+fn gateway_service(snapshot: &Snapshot, service: &Service) -> Option<Problem> {
     if snapshot.age(service) <= PROGRESS_SECONDS {
         return None;
     }
@@ -140,8 +147,7 @@ fn gateway_service(snapshot: &Snapshot, service: &Value) -> Option<Problem> {
             .remedy("Ask an administrator to run `keelson why cluster`."),
         );
     }
-    let lacks_address = service["status"]["loadBalancer"]["ingress"].items().is_empty();
-    (service["spec"]["type"] == "LoadBalancer" && lacks_address).then(|| {
+    lacks_address(service).then(|| {
         Problem::warning(reference, "LoadBalancerPending", "has no external address")
             .detail(snapshot.last_warning(service))
             .remedy("Configure an address pool with a free address.")
@@ -150,19 +156,23 @@ fn gateway_service(snapshot: &Snapshot, service: &Value) -> Option<Problem> {
 }
 
 /// `victims` are the Service and its routes.
-fn no_endpoints(snapshot: &Snapshot, service: &Value, victims: Vec<ObjectRef>, findings: &mut Findings) {
-    let (selector, is_routed) = (service["spec"]["selector"].pairs(), victims.len() > 1);
-    let mut workloads = workloads::KINDS
+fn no_endpoints(snapshot: &Snapshot, service: &Service, victims: Vec<ObjectRef>, findings: &mut Findings) {
+    let (selector, is_routed) = (pairs(&service.spec().selector), victims.len() > 1);
+    let mut workloads = workload::KINDS
         .iter()
-        .flat_map(|kind| snapshot.within(kind, service.namespace()));
+        .flat_map(|kind| snapshot.any_within(kind, service.namespace()))
+        .filter_map(Workload::of);
     let owner = workloads.find(|workload| {
         !selector.is_empty()
             && snapshot.budgets.spend(service.namespace(), selector.len())
             && selector
                 .iter()
-                .all(|(key, value)| workload["spec"]["template"]["metadata"]["labels"][key] == *value)
+                .all(|(key, value)| workload.pod_label(key) == Some(value))
     });
-    if owner.is_some_and(|owner| findings.propagate(&ObjectRef::of(owner), &victims)) {
+    if owner
+        .as_ref()
+        .is_some_and(|owner| findings.propagate(&ObjectRef::of(owner.object), &victims))
+    {
         return;
     }
     let problem =
@@ -176,7 +186,7 @@ fn no_endpoints(snapshot: &Snapshot, service: &Value, victims: Vec<ObjectRef>, f
             selector
                 .iter()
                 .take_while(|_| pod.budget.spend(1))
-                .filter_map(|(key, _)| pod.metadata.labels.get_key_value(*key))
+                .filter_map(|(key, _)| pod.metadata.labels.get_key_value(key))
         });
         let mut labels: Vec<_> = labels.collect::<BTreeSet<_>>().into_iter().collect();
         // A misspelled value usually begins like the right one.
@@ -184,14 +194,14 @@ fn no_endpoints(snapshot: &Snapshot, service: &Value, victims: Vec<ObjectRef>, f
             std::cmp::Reverse(
                 value
                     .bytes()
-                    .zip(service["spec"]["selector"][key].text().bytes())
+                    .zip(selector.get(*key).map_or("", String::as_str).bytes())
                     .take_while(|(a, b)| a == b)
                     .count(),
             )
         });
         problem(
             "SelectorMatchesNothing",
-            &format!("selects no pods with {}", listed_pairs(&service["spec"]["selector"])),
+            &format!("selects no pods with {}", listed_pairs(selector)),
         )
         .detail(format!(
             "The closest pod labels: {}.",
@@ -202,9 +212,9 @@ fn no_endpoints(snapshot: &Snapshot, service: &Value, victims: Vec<ObjectRef>, f
     } else if !is_routed {
         // Scaled down on purpose, or still starting.
         return;
-    } else if let Some(owner) = owner.filter(|owner| owner["spec"]["replicas"] == 0) {
+    } else if let Some(owner) = owner.filter(|owner| owner.replicas == Some(0)) {
         Problem::critical(
-            ObjectRef::of(owner),
+            ObjectRef::of(owner.object),
             "ScaledToZero",
             "is scaled to zero but still receives requests",
         )
@@ -220,7 +230,7 @@ fn no_endpoints(snapshot: &Snapshot, service: &Value, victims: Vec<ObjectRef>, f
 
 fn ports<'a>(
     snapshot: &'a Snapshot,
-    service: &'a Value,
+    service: &'a Service,
     routes: &RoutesByPort,
     policies: &mut Policies<'a>,
     findings: &mut Findings,
@@ -236,17 +246,17 @@ fn ports<'a>(
             .ports()
             .map(|port| format!("{} {}", port.name, port.container_port).trim().to_owned()),
     );
-    for port in service["spec"]["ports"].items() {
+    for port in items(&service.spec().ports) {
         if !first.budget.spend(1) {
             return;
         }
-        let routes = routes.get(&port["port"].number()).cloned().unwrap_or_default();
-        let target = &port["targetPort"];
+        let routes = routes.get(&port.port).cloned().unwrap_or_default();
+        let target = port.target_port.as_ref();
         let mismatch = || {
             Problem::warning(
                 ObjectRef::of(service),
                 "WrongTargetPort",
-                format!("has targetPort {target}, which its pods do not declare"),
+                format!("has targetPort {}, which its pods do not declare", port_text(target)),
             )
             .detail(format!("Declared container ports: {declared}."))
             .remedy(
@@ -259,7 +269,7 @@ fn ports<'a>(
             findings.add(mismatch().critical_if(true));
             continue;
         };
-        if let Some(policy) = policies.blocking(pod, number, port["protocol"].text()) {
+        if let Some(policy) = policies.blocking(pod, number, text(&port.protocol)) {
             findings.add(
                 Problem::warning(
                     ObjectRef::of(policy),
@@ -280,9 +290,9 @@ fn ports<'a>(
         // The ports of a headless Service are often placeholders.
         let is_likely_wrong = !is_declared
             && pod.ports().next().is_some()
-            && (!routes.is_empty() || service["spec"]["clusterIP"] != "None");
+            && (!routes.is_empty() || text(&service.spec().cluster_ip) != "None");
         let is_http_candidate = is_likely_wrong && !NON_HTTP_PORTS.contains(&number);
-        if port["protocol"] != "TCP" {
+        if text(&port.protocol) != "TCP" {
             // Only a TCP port can be tested.
             if is_likely_wrong {
                 findings.add(mismatch());

@@ -1,26 +1,32 @@
 //! PersistentVolumeClaims and PersistentVolumes.
 
-use serde_json::Value;
+use api::Object;
+use api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use api::storage::v1::StorageClass;
 
 use super::{PROGRESS_SECONDS, REACTION_SECONDS, local_volumes};
+use crate::fields::{HasSpec, HasStatus, items, text};
 use crate::findings::Findings;
-use crate::json::{Json, listed};
-use crate::selector::volume_fits_node;
+use crate::object::AnyObject;
+use crate::selector::{node_terms, requirements, volume_fits_node};
 use crate::snapshot::Snapshot;
+use crate::text::listed;
 use crate::{FixAction, ObjectRef, Problem};
 
+const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
-    for claim in snapshot.all("PersistentVolumeClaim") {
-        if claim["status"]["phase"] == "Lost" {
+    for claim in snapshot.all::<PersistentVolumeClaim>() {
+        if text(&claim.status().phase) == "Lost" {
             findings.add(
                 Problem::critical(ObjectRef::of(claim), "ClaimLost", "has lost its PersistentVolume")
                     .remedy(format!(
                         "The data may still exist. Recreate PersistentVolume {}.",
-                        claim["spec"]["volumeName"].text()
+                        text(&claim.spec().volume_name)
                     ))
                     .fix(FixAction::Open),
             );
-        } else if claim["status"]["phase"] == "Pending"
+        } else if text(&claim.status().phase) == "Pending"
             && let Some(problem) = pending(snapshot, claim)
         {
             findings.add(problem);
@@ -29,12 +35,12 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
         }
     }
     for volume in snapshot
-        .all("PersistentVolume")
-        .filter(|volume| volume["status"]["phase"] == "Failed")
+        .all::<PersistentVolume>()
+        .filter(|volume| text(&volume.status().phase) == "Failed")
     {
         findings.add(
             Problem::warning(ObjectRef::of(volume), "VolumeFailed", "could not be reclaimed")
-                .detail(volume["status"]["message"].text())
+                .detail(text(&volume.status().message))
                 .remedy("If its data is no longer needed, remove that by hand, then delete the PersistentVolume.")
                 .fix(FixAction::Open),
         );
@@ -42,59 +48,46 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
 }
 
 /// The only node that can use a bound claim's volume. Without the PersistentVolume, the node that it was made for.
-pub(super) fn node_of_claim<'a>(snapshot: &'a Snapshot, claim: &'a Value) -> Option<&'a str> {
-    let Some(volume) = snapshot.get("PersistentVolume", "", claim["spec"]["volumeName"].as_str()?) else {
-        return claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].as_str();
+pub(super) fn node_of_claim<'a>(snapshot: &'a Snapshot, claim: &'a PersistentVolumeClaim) -> Option<&'a str> {
+    let Some(volume) = snapshot.get::<PersistentVolume>("", claim.spec().volume_name.as_deref()?) else {
+        return claim.annotation(SELECTED_NODE);
     };
     node_of_volume(volume)
 }
 
 /// The only node that can use a volume.
-pub(crate) fn node_of_volume(volume: &Value) -> Option<&str> {
-    let [term] = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].items() else {
+pub(crate) fn node_of_volume(volume: &PersistentVolume) -> Option<&str> {
+    let [term] = node_terms(volume) else {
         return None;
     };
-    let mut expressions = term["matchExpressions"]
-        .items()
-        .iter()
-        .chain(term["matchFields"].items());
-    let location = expressions.find(|expression| {
-        matches!(expression["key"].text(), "kubernetes.io/hostname" | "metadata.name") && expression["operator"] == "In"
-    })?;
-    let [node] = location["values"].items() else {
+    let location = requirements(term)
+        .find(|wanted| matches!(&*wanted.key, "kubernetes.io/hostname" | "metadata.name") && wanted.operator == "In")?;
+    let [node] = items(&location.values) else {
         return None;
     };
-    node.as_str()
+    Some(node.as_str())
 }
 
 /// Whether no node satisfies a volume's node affinity.
-pub(crate) fn lacks_node(snapshot: &Snapshot, volume: &Value) -> bool {
-    let terms = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].items();
-    if terms.is_empty() || !snapshot.knows("Node") {
+pub(crate) fn lacks_node(snapshot: &Snapshot, volume: &PersistentVolume) -> bool {
+    let terms = node_terms(volume);
+    if terms.is_empty() || !snapshot.knows_all("Node") {
         return false;
     }
-    let fits = |node: &Value| volume_fits_node(volume, node);
+    let fits = |node: &Node| volume_fits_node(volume, node);
     // The usual case needs no search.
-    let named = node_of_volume(volume).and_then(|name| snapshot.get("Node", "", name));
-    !named.is_some_and(fits) && !snapshot.all("Node").any(fits)
+    let named = node_of_volume(volume).and_then(|name| snapshot.get::<Node>("", name));
+    !named.is_some_and(fits) && !snapshot.all::<Node>().any(fits)
 }
 
-pub(super) fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
-    let volume = snapshot.get("PersistentVolume", "", claim["spec"]["volumeName"].text())?;
-    let term = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"].get(0)?;
+pub(super) fn without_node(snapshot: &Snapshot, claim: &PersistentVolumeClaim) -> Option<Problem> {
+    let volume = snapshot.get::<PersistentVolume>("", text(&claim.spec().volume_name))?;
+    let term = node_terms(volume).first()?;
     if !lacks_node(snapshot, volume) {
         return None;
     }
     let remedy = local_volumes::remedy_for_lost_node(snapshot, volume);
-    let expressions = term["matchExpressions"]
-        .items()
-        .iter()
-        .chain(term["matchFields"].items());
-    let location = listed(
-        expressions
-            .flat_map(|expression| expression["values"].items())
-            .map(Json::text),
-    );
+    let location = listed(requirements(term).flat_map(|wanted| items(&wanted.values)));
     Some(
         Problem::critical(
             ObjectRef::of(claim),
@@ -113,13 +106,13 @@ pub(super) fn without_node(snapshot: &Snapshot, claim: &Value) -> Option<Problem
     )
 }
 
-fn pending(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
+fn pending(snapshot: &Snapshot, claim: &PersistentVolumeClaim) -> Option<Problem> {
     let problem = |reason, why: &str| Problem::critical(ObjectRef::of(claim), reason, format!("is Pending: {why}"));
-    let (class_name, age) = (claim["spec"]["storageClassName"].text(), snapshot.age(claim));
+    let (class_name, age) = (text(&claim.spec().storage_class_name), snapshot.age(claim));
     if age < REACTION_SECONDS {
         return None;
     }
-    if class_name.is_empty() || !claim["spec"]["volumeName"].text().is_empty() {
+    if class_name.is_empty() || !text(&claim.spec().volume_name).is_empty() {
         let remedy =
             "Create a PersistentVolume with its size and access modes, or recreate the claim with a StorageClass.";
         return Some(
@@ -137,7 +130,7 @@ fn pending(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
             )
             .detail(format!(
                 "StorageClasses: {}.",
-                listed(snapshot.all("StorageClass").map(Json::name))
+                listed(snapshot.all::<StorageClass>().map(Object::name))
             ))
             .remedy("A claim's class cannot be changed. Delete the claim and create it with an existing class.")
             .fix(FixAction::Delete)
@@ -145,9 +138,9 @@ fn pending(snapshot: &Snapshot, claim: &Value) -> Option<Problem> {
         );
     }
     let binds_at_once = snapshot
-        .get("StorageClass", "", class_name)
-        .is_some_and(|class| class["volumeBindingMode"] != "WaitForFirstConsumer");
-    let is_due = binds_at_once || claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].is_string();
+        .get::<StorageClass>("", class_name)
+        .is_some_and(|class| text(&class.volume_binding_mode) != "WaitForFirstConsumer");
+    let is_due = binds_at_once || claim.annotation(SELECTED_NODE).is_some();
     let warning = snapshot.last_warning(claim);
     (!warning.is_empty() || (is_due && age > PROGRESS_SECONDS)).then(|| {
         let remedy = if warning.is_empty() {

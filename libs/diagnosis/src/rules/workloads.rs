@@ -2,16 +2,20 @@
 
 use std::collections::{HashMap, HashSet};
 
-use serde_json::Value;
+use api::Object;
+use api::autoscaling::v2::HorizontalPodAutoscaler;
+use api::batch::v1::{CronJob, Job};
+use api::policy::v1::PodDisruptionBudget;
 
 use super::{PROGRESS_SECONDS, containers};
+use crate::conditions::HasConditions;
+use crate::fields::{HasSpec, HasStatus, items, text, time};
 use crate::findings::Findings;
-use crate::json::{Json, between};
 use crate::pod::Pod;
 use crate::snapshot::Snapshot;
+use crate::text::between;
+use crate::workload::{KINDS, Workload};
 use crate::{FixAction, ObjectRef, Problem};
-
-pub(super) const KINDS: [&str; 4] = ["Deployment", "StatefulSet", "DaemonSet", "ReplicaSet"];
 
 pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
     // The pod rules report these if they take too long.
@@ -19,11 +23,12 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
         .pods()
         .filter(|pod| (pod.is_active() && !pod.is_ready()) || pod.metadata.deletion_timestamp.is_some());
     let progressing: HashSet<ObjectRef> = in_transition.map(|pod| snapshot.workload(pod)).collect();
-    for workload in KINDS.iter().flat_map(|kind| snapshot.all(kind)) {
-        let reference = ObjectRef::of(workload);
+    let objects = KINDS.iter().flat_map(|kind| snapshot.any_of(kind));
+    for workload in objects.filter_map(Workload::of) {
+        let reference = ObjectRef::of(workload.object);
         let is_explained = findings.involves(&reference) || progressing.contains(&reference);
-        if workload["metadata"]["deletionTimestamp"].is_null()
-            && let Some(problem) = replicas(snapshot, workload, is_explained)
+        if workload.object.meta().deletion_timestamp.is_none()
+            && let Some(problem) = replicas(snapshot, &workload, is_explained)
         {
             findings.add(problem);
         }
@@ -33,40 +38,34 @@ pub(super) fn check(snapshot: &Snapshot, findings: &mut Findings) {
     autoscalers(snapshot, findings);
 }
 
-fn replicas(snapshot: &Snapshot, workload: &Value, is_explained: bool) -> Option<Problem> {
-    let (reference, status) = (ObjectRef::of(workload), &workload["status"]);
-    let [wanted, created, ready] = match &*reference.kind {
-        "DaemonSet" => [
-            &status["desiredNumberScheduled"],
-            &status["currentNumberScheduled"],
-            &status["numberReady"],
-        ],
-        _ => [
-            &workload["spec"]["replicas"],
-            &status["replicas"],
-            &status["readyReplicas"],
-        ],
-    }
-    .map(Json::number);
-    let failure = workload.condition("ReplicaFailure");
-    if failure["status"] == "True" {
-        return Some(rejected(reference, failure["message"].text()).condition(failure));
+fn replicas(snapshot: &Snapshot, workload: &Workload<'_>, is_explained: bool) -> Option<Problem> {
+    let Workload {
+        object,
+        wanted,
+        created,
+        ready,
+        failure,
+        progress,
+        ..
+    } = *workload;
+    let reference = ObjectRef::of(object);
+    if failure.status == "True" {
+        return Some(rejected(reference, failure.message).condition(failure));
     }
     if is_explained {
         return None;
     }
-    if let Some(event) = snapshot.warning(workload, |event| created < wanted && event.reason == "FailedCreate") {
+    if let Some(event) = snapshot.warning(object, |event| created < wanted && event.reason == "FailedCreate") {
         return Some(rejected(reference, &event.message));
     }
-    if workload["spec"]["paused"] == true && status["updatedReplicas"].number() < wanted {
+    if workload.has_paused_changes() {
         return Some(
             Problem::warning(reference, "RolloutPaused", "has changes that wait for a paused rollout")
                 .remedy("Resume the rollout.")
                 .fix(FixAction::Resume),
         );
     }
-    let progress = workload.condition("Progressing");
-    if progress["reason"] == "ProgressDeadlineExceeded" {
+    if progress.reason == "ProgressDeadlineExceeded" {
         return Some(
             Problem::critical(reference, "ProgressDeadlineExceeded", "has a stalled rollout")
                 .condition(progress)
@@ -76,19 +75,21 @@ fn replicas(snapshot: &Snapshot, workload: &Value, is_explained: bool) -> Option
     }
     // The status lags behind a pod that has just become ready.
     let pods = snapshot
-        .active_pods(workload.namespace())
-        .filter(|pod| pod.is_ready() && pod.matches(&workload["spec"]["selector"]));
-    (ready < wanted && snapshot.age(workload) > PROGRESS_SECONDS && (pods.count() as i64) < wanted).then(|| {
-        Problem::warning(
-            reference,
-            "ReplicasUnavailable",
-            format!("has {ready} of {wanted} pods ready"),
-        )
-        .critical_if(ready == 0)
-        .detail(snapshot.last_warning(workload))
-        .remedy("Check its events, and that kube-controller-manager is running.")
-        .fix(FixAction::Open)
-    })
+        .active_pods(&reference.namespace)
+        .filter(|pod| pod.is_ready() && pod.matches(Some(workload.selector)));
+    (ready < wanted && snapshot.age(object) > PROGRESS_SECONDS && (pods.count() as i64) < i64::from(wanted)).then(
+        || {
+            Problem::warning(
+                reference,
+                "ReplicasUnavailable",
+                format!("has {ready} of {wanted} pods ready"),
+            )
+            .critical_if(ready == 0)
+            .detail(snapshot.last_warning(object))
+            .remedy("Check its events, and that kube-controller-manager is running.")
+            .fix(FixAction::Open)
+        },
+    )
 }
 
 /// The API server rejected a workload's pods with this message.
@@ -128,43 +129,42 @@ fn rejected(workload: ObjectRef, message: &str) -> Problem {
 
 fn jobs(snapshot: &Snapshot, findings: &mut Findings) {
     let mut failed: Vec<&Pod> = snapshot.pods().filter(|pod| pod.status.phase == "Failed").collect();
-    failed.sort_by_cached_key(|pod| -snapshot.age(&pod.full));
+    failed.sort_by_cached_key(|pod| -snapshot.age(pod.full()));
     let last_failed: HashMap<ObjectRef, &Pod> = failed
         .into_iter()
         .filter_map(|pod| Some((pod.controller()?, pod)))
         .collect();
     // Newest first, so that a CronJob shows its latest failure.
-    let mut jobs: Vec<&Value> = snapshot.all("Job").collect();
-    jobs.sort_by_cached_key(|job| snapshot.age(job));
+    let mut jobs: Vec<&Job> = snapshot.all::<Job>().collect();
+    jobs.sort_by_cached_key(|job| snapshot.age(*job));
     for job in jobs {
         let (reference, failure) = (ObjectRef::of(job), job.condition("Failed"));
-        let owner = job["metadata"]["ownerReferences"]
-            .items()
+        let owner = items(&job.metadata.owner_references)
             .iter()
-            .find(|owner| owner["kind"] == "CronJob");
-        let cron_job = owner.and_then(|owner| snapshot.get("CronJob", job.namespace(), owner["name"].text()));
-        let last_success = cron_job.map_or("", |cron_job| cron_job["status"]["lastSuccessfulTime"].text());
-        if job.condition("Complete")["status"] == "True" || job["spec"]["suspend"] == true {
+            .find(|owner| owner.kind == "CronJob");
+        let cron_job = owner.and_then(|owner| snapshot.get::<CronJob>(job.namespace(), &owner.name));
+        let last_success = cron_job.and_then(|cron_job| time(&cron_job.status().last_successful_time));
+        if job.condition("Complete").status == "True" || job.spec().suspend == Some(true) {
             continue;
         }
-        if failure["status"] != "True" {
+        if failure.status != "True" {
             if let Some(event) = snapshot.warning(job, |event| {
-                job["status"]["active"].number() == 0 && event.reason == "FailedCreate"
+                job.status().active.unwrap_or(0) == 0 && event.reason == "FailedCreate"
             }) {
                 findings.add(rejected(reference.clone(), &event.message));
             }
             findings.propagate(&reference, cron_job.map(ObjectRef::of).as_slice());
-        } else if last_success <= failure["lastTransitionTime"].text() {
+        } else if last_success <= failure.since {
             let mut problem = Problem::warning(
-                ObjectRef::of(cron_job.unwrap_or(job)),
+                cron_job.map_or_else(|| reference.clone(), ObjectRef::of),
                 "JobFailed",
-                format!("has failed: {}", failure["reason"].text()),
+                format!("has failed: {}", failure.reason),
             )
             .condition(failure)
             .remedy("Fix the cause and run it again. Delete the failed Job to clear this problem.")
             .fix_other(FixAction::Open, reference.clone());
             if let Some(pod) = last_failed.get(&reference) {
-                if let Some(message) = pod.full["status"]["message"].as_str() {
+                if let Some(message) = &pod.full().status().message {
                     problem = problem.detail(message);
                 }
                 problem = containers::with_exit(problem, pod).affecting([pod.reference()]);
@@ -175,10 +175,15 @@ fn jobs(snapshot: &Snapshot, findings: &mut Findings) {
 }
 
 fn budgets(snapshot: &Snapshot, findings: &mut Findings) {
-    for budget in snapshot.all("PodDisruptionBudget") {
-        let [allowed, expected, healthy, required] =
-            ["disruptionsAllowed", "expectedPods", "currentHealthy", "desiredHealthy"]
-                .map(|field| budget["status"][field].number());
+    for budget in snapshot.all::<PodDisruptionBudget>() {
+        let status = budget.status();
+        let [allowed, expected, healthy, required] = [
+            status.disruptions_allowed,
+            status.expected_pods,
+            status.current_healthy,
+            status.desired_healthy,
+        ]
+        .map(Option::unwrap_or_default);
         if allowed > 0 || expected == 0 {
             continue;
         }
@@ -197,7 +202,7 @@ fn budgets(snapshot: &Snapshot, findings: &mut Findings) {
         }
         for pod in snapshot
             .active_pods(budget.namespace())
-            .filter(|pod| !pod.is_ready() && pod.matches(&budget["spec"]["selector"]))
+            .filter(|pod| !pod.is_ready() && pod.matches(budget.spec().selector.as_ref()))
         {
             findings.propagate(&pod.reference(), &[ObjectRef::of(budget)]);
         }
@@ -205,20 +210,20 @@ fn budgets(snapshot: &Snapshot, findings: &mut Findings) {
 }
 
 fn autoscalers(snapshot: &Snapshot, findings: &mut Findings) {
-    for autoscaler in snapshot.all("HorizontalPodAutoscaler") {
+    for autoscaler in snapshot.all::<HorizontalPodAutoscaler>() {
         let conditions = ["AbleToScale", "ScalingActive"].map(|kind| autoscaler.condition(kind));
         let Some(failure) = conditions
-            .iter()
-            .find(|condition| condition["status"] == "False" && condition["reason"] != "ScalingDisabled")
+            .into_iter()
+            .find(|condition| condition.status == "False" && condition.reason != "ScalingDisabled")
         else {
             continue;
         };
-        let target = &autoscaler["spec"]["scaleTargetRef"];
+        let target = &autoscaler.spec.scale_target_ref;
         let target = ObjectRef::new(
-            target["apiVersion"].text(),
-            target["kind"].text(),
+            text(&target.api_version),
+            &target.kind,
             autoscaler.namespace(),
-            target["name"].text(),
+            &target.name,
         );
         if !findings.propagate(&target, &[ObjectRef::of(autoscaler)]) {
             findings.add(

@@ -2,15 +2,18 @@
 
 pub(crate) mod usage;
 
+use api::Object;
+use api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use jiff::Timestamp;
 use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_CREATED_CONDITION, VOLUME_NODE_LABEL};
 use local_volumes::state::VolumeState;
 use local_volumes::{PROVISIONED_BY, Progress};
 use serde::Serialize;
-use serde_json::Value;
 use unstructured::quantity::Quantity;
 
-use crate::json::Json;
+use crate::conditions::HasConditions;
+use crate::fields::{HasSpec, HasStatus, entry, text};
+use crate::object::AnyObject;
 use crate::report::shortened;
 use crate::rules::cluster::is_down;
 use crate::rules::storage::{lacks_node, node_of_volume};
@@ -59,12 +62,12 @@ pub struct VolumeStateLabel {
     pub severity: Option<Severity>,
 }
 
-pub(crate) fn is_local(volume: &Value) -> bool {
-    volume["metadata"]["annotations"][PROVISIONED_BY] == LOCAL_PROVISIONER
+pub(crate) fn is_local(volume: &PersistentVolume) -> bool {
+    volume.annotation(PROVISIONED_BY) == Some(LOCAL_PROVISIONER)
 }
 
 /// The built-in provisioner also uses PersistentVolumes for snapshots, and for the orders of a move.
-pub(crate) fn is_internal(volume: &Value) -> bool {
+pub(crate) fn is_internal(volume: &PersistentVolume) -> bool {
     is_local(volume)
         && ["snapshot-", "move-"]
             .iter()
@@ -72,25 +75,27 @@ pub(crate) fn is_internal(volume: &Value) -> bool {
 }
 
 /// The claim that is bound to a volume, as opposed to a later one with the same name.
-pub(crate) fn claim_of<'a>(snapshot: &'a Snapshot, volume: &Value) -> Option<&'a Value> {
-    let reference = &volume["spec"]["claimRef"];
-    let claim = snapshot.get(
-        "PersistentVolumeClaim",
-        reference["namespace"].text(),
-        reference["name"].text(),
-    )?;
-    (claim["metadata"]["uid"] == reference["uid"]).then_some(claim)
+pub(crate) fn claim_of<'a>(snapshot: &'a Snapshot, volume: &PersistentVolume) -> Option<&'a PersistentVolumeClaim> {
+    let reference = volume.spec().claim_ref.as_ref()?;
+    let claim = snapshot.get::<PersistentVolumeClaim>(text(&reference.namespace), text(&reference.name))?;
+    (claim.uid() == text(&reference.uid)).then_some(claim)
 }
 
-pub(crate) fn state_of(snapshot: &Snapshot, volume: &Value) -> VolumeState {
+/// The namespace and name in a volume's `claimRef`, or empty.
+pub(crate) fn claim_name(volume: &PersistentVolume) -> (&str, &str) {
+    let reference = volume.spec().claim_ref.as_ref();
+    reference.map_or(("", ""), |claim| (text(&claim.namespace), text(&claim.name)))
+}
+
+pub(crate) fn state_of(snapshot: &Snapshot, volume: &PersistentVolume) -> VolumeState {
     let created = claim_of(snapshot, volume).map(|claim| claim.condition(VOLUME_CREATED_CONDITION));
-    let first_use = created.and_then(|created| created["lastTransitionTime"].text().parse().ok());
-    VolumeState::read(&|key| volume["metadata"]["annotations"][key].as_str(), first_use)
+    let first_use = created.and_then(|created| created.since);
+    VolumeState::read(&|key| volume.annotation(key), first_use)
 }
 
 /// The volumes in the scope, by namespace and claim.
 pub(crate) fn list(snapshot: &Snapshot, scope: &Scope<'_>) -> Vec<VolumeSummary> {
-    let volumes = snapshot.all("PersistentVolume").filter(|volume| !is_internal(volume));
+    let volumes = snapshot.all::<PersistentVolume>().filter(|volume| !is_internal(volume));
     let mut volumes: Vec<VolumeSummary> = volumes
         .filter(|volume| is_in_scope(snapshot, volume, scope))
         .map(|volume| summarize(snapshot, volume))
@@ -99,8 +104,8 @@ pub(crate) fn list(snapshot: &Snapshot, scope: &Scope<'_>) -> Vec<VolumeSummary>
     volumes
 }
 
-fn is_in_scope(snapshot: &Snapshot, volume: &Value, scope: &Scope<'_>) -> bool {
-    if !scope.namespace.is_empty() && volume["spec"]["claimRef"]["namespace"] != scope.namespace {
+fn is_in_scope(snapshot: &Snapshot, volume: &PersistentVolume, scope: &Scope<'_>) -> bool {
+    if !scope.namespace.is_empty() && claim_name(volume).0 != scope.namespace {
         return false;
     }
     match scope.object {
@@ -113,24 +118,26 @@ fn is_in_scope(snapshot: &Snapshot, volume: &Value, scope: &Scope<'_>) -> bool {
 }
 
 /// The affinity names a host, which need not be the Node's name.
-fn node_name(volume: &Value) -> Option<&str> {
-    let label = volume["metadata"]["labels"][VOLUME_NODE_LABEL].as_str();
+fn node_name(volume: &PersistentVolume) -> Option<&str> {
+    let label = volume.label(VOLUME_NODE_LABEL);
     label.filter(|_| is_local(volume)).or_else(|| node_of_volume(volume))
 }
 
-fn summarize(snapshot: &Snapshot, volume: &Value) -> VolumeSummary {
-    let spec = &volume["spec"];
+fn summarize(snapshot: &Snapshot, volume: &PersistentVolume) -> VolumeSummary {
+    let spec = volume.spec();
+    let (namespace, claim) = claim_name(volume);
     let state = state_of(snapshot, volume);
     let last_good = state.status.last_good.as_ref();
-    let capacity = Quantity::parse(spec["capacity"]["storage"].text()).map_or(0, |size| size.as_i64());
+    let size = entry(&spec.capacity, "storage").map_or("", |size| &size.0);
+    let capacity = Quantity::parse(size).map_or(0, |size| size.as_i64());
     VolumeSummary {
         name: volume.name().to_owned(),
-        namespace: shortened(spec["claimRef"]["namespace"].text()),
-        claim: shortened(spec["claimRef"]["name"].text()),
-        phase: shortened(volume["status"]["phase"].text()),
-        storage_class: spec["storageClassName"].text().to_owned(),
+        namespace: shortened(namespace),
+        claim: shortened(claim),
+        phase: shortened(text(&volume.status().phase)),
+        storage_class: text(&spec.storage_class_name).to_owned(),
         node: node_name(volume).map(shortened),
-        nfs_server: spec["nfs"]["server"].as_str().map(shortened),
+        nfs_server: spec.nfs.as_ref().map(|nfs| shortened(&nfs.server)),
         capacity_bytes: u64::try_from(capacity).unwrap_or(0),
         usage: None,
         backups_enabled: state.policy.is_some(),
@@ -142,7 +149,7 @@ fn summarize(snapshot: &Snapshot, volume: &Value) -> VolumeSummary {
     }
 }
 
-fn labels(snapshot: &Snapshot, volume: &Value, state: &VolumeState) -> Vec<VolumeStateLabel> {
+fn labels(snapshot: &Snapshot, volume: &PersistentVolume, state: &VolumeState) -> Vec<VolumeStateLabel> {
     let mut labels = Vec::new();
     let mut add = |text: &str, severity| {
         labels.push(VolumeStateLabel {
@@ -154,14 +161,14 @@ fn labels(snapshot: &Snapshot, volume: &Value, state: &VolumeState) -> Vec<Volum
     let warning = Some(Severity::Warning);
     let has_passed = |deadline: Option<Timestamp>| deadline.is_some_and(|deadline| deadline < snapshot.now);
 
-    let phase = volume["status"]["phase"].text();
+    let phase = text(&volume.status().phase);
     if !matches!(phase, "Bound" | "") {
         add(&phase.to_lowercase(), warning.filter(|_| phase == "Failed"));
     }
     if lacks_node(snapshot, volume) {
         add("node missing", critical);
     }
-    let node = node_name(volume).and_then(|name| snapshot.get("Node", "", name));
+    let node = node_name(volume).and_then(|name| snapshot.get::<Node>("", name));
     if node.is_some_and(is_down) {
         add("node not ready", warning);
     }

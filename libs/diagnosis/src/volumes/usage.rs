@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use api::Object;
+use api::core::v1::Node;
 use futures_util::{StreamExt, stream};
 use serde::Deserialize;
 
 use super::{VolumeSummary, VolumeUsage};
 use crate::is_plain_name;
-use crate::json::Json;
 use crate::memory::text_bytes;
 use crate::rules::cluster::is_down;
 use crate::snapshot::Snapshot;
@@ -40,7 +41,7 @@ impl ClaimKey {
 
 /// The sorted names of the nodes that would respond.
 pub(crate) fn ready_nodes(snapshot: &Snapshot) -> Vec<String> {
-    let nodes = snapshot.all("Node").filter(|node| !is_down(node));
+    let nodes = snapshot.all::<Node>().filter(|node| !is_down(node));
     let names = nodes.map(|node| node.name().to_owned());
     names.filter(|name| is_plain_name(name)).collect()
 }

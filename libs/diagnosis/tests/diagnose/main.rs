@@ -157,6 +157,40 @@ async fn unreadable_objects_are_neither_healthy_nor_missing() {
 }
 
 #[tokio::test]
+async fn undecodable_object_is_reported_and_is_not_missing() {
+    let mut cluster = routed(8080);
+    cluster["services"][0]["spec"]["ports"] = "80".into();
+    cluster["pods"] = json!([crashing(1)]);
+    assert_eq!(outcome(Check::Resources, cluster).await, "CrashLoopBackOff ?services");
+
+    let mut cluster = routed(8080);
+    cluster["pods"][0]["status"]["containerStatuses"][0] = json!({"restartCount": 2, "ready": "yes"});
+    assert_eq!(outcome(Check::Resources, cluster).await, "?pods");
+
+    let mut cluster = volumes::cluster(&json!({}));
+    cluster["nodes"][0]["spec"] = json!({"unschedulable": "yes"});
+    assert_eq!(outcome(Check::Volumes, cluster).await, "?nodes");
+}
+
+#[tokio::test]
+async fn route_is_linked_to_its_gateway_and_its_backend() {
+    let accepted = |status: &str| json!({"conditions": [{"type": "Accepted", "status": status}]});
+    for (gateway, port, status, expected) in [
+        ("web", 80, "True", ""),
+        ("web", 81, "True", "ServicePortNotFound"),
+        ("web", 80, "False", "RouteRejected"),
+        ("other", 80, "True", "GatewayNotFound"),
+    ] {
+        let spec =
+            json!({"parentRefs": [{"name": gateway}], "rules": [{"backendRefs": [{"name": "web", "port": port}]}]});
+        let mut cluster = routed(8080);
+        cluster["gateways"] = json!([object(json!({}), accepted("True"))]);
+        cluster["httproutes"] = json!([object(spec, json!({"parents": [accepted(status)]}))]);
+        assert_eq!(outcome(Check::Resources, cluster).await, expected);
+    }
+}
+
+#[tokio::test]
 async fn an_undeclared_port_is_tested() {
     for (code, message, expected) in [
         (404, "no such page", None),
@@ -571,7 +605,8 @@ async fn warning_of_the_gateway_counts_until_the_object_is_edited() {
 #[tokio::test]
 async fn service_that_kube_proxy_rejects_breaks_its_ingress() {
     let mut cluster = routed(8080);
-    cluster["services"][0]["status"] = json!({"conditions": [{"type": "ProxyRulesRejected", "status": "True"}]});
+    let rejected = json!({"type": "ProxyRulesRejected", "status": "True", "lastTransitionTime": ago(60)});
+    cluster["services"][0]["status"] = json!({"conditions": [rejected]});
     let found = report(Check::Resources, "", cluster).await.problems;
     let [problem] = &found[..] else { panic!("{found:?}") };
     assert_eq!((problem.reason, problem.affects.len()), ("Rejected", 1));

@@ -5,17 +5,15 @@ use anyhow::Result;
 pub use diagnosis::BackupRecord;
 use serde_json::json;
 
-use super::api::{self, ApiClient};
+use super::api::ApiClient;
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
 const CONFIG_MAP_NAME: &str = "keelson-backups";
 
 /// Reads the record; `None` if daily backups are not enabled.
 pub async fn read(api: &ApiClient) -> Result<Option<BackupRecord>> {
-    match api.get(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}")).await {
-        Err(error) if api::is_not_found(&error) => Ok(None),
-        map => Ok(Some(BackupRecord::from_config_map(&map?))),
-    }
+    let map = api.get_object(&format!("{CONFIG_MAPS_PATH}/{CONFIG_MAP_NAME}")).await?;
+    Ok(map.as_ref().map(BackupRecord::from_config_map))
 }
 
 pub async fn write(api: &ApiClient, record: &BackupRecord) -> Result<()> {

@@ -1,11 +1,9 @@
 //! Finds a kind by any name that kubectl accepts for it.
 
 use anyhow::{Context, Result};
+use diagnosis::discovery::{ACCEPT, Discovery, Resource};
 use hyper::Method;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
-use serde_json::Value;
-
-const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 pub struct ApiKind {
     pub group: String,
@@ -21,34 +19,26 @@ impl ApiKind {
         // The core group takes precedence.
         for root in ["/api", "/apis"] {
             if found.is_none() {
-                let body = api.send(Method::GET, root, &[("accept", DISCOVERY)], None).await?;
-                found = Self::find(&serde_json::from_slice(&body)?, name);
+                let body = api.send(Method::GET, root, &[("accept", ACCEPT)], None).await?;
+                found = Self::find(&Discovery::parse(&body)?, name);
             }
         }
         found.with_context(|| format!("the cluster has no kind {name:?}; see `kubectl api-resources`"))
     }
 
-    fn find(discovery: &Value, name: &str) -> Option<Self> {
+    fn find(discovery: &Discovery, name: &str) -> Option<Self> {
         let name = name.to_lowercase();
         let (name, wanted_group) = name.split_once('.').unwrap_or((&name, ""));
-        for group in items(&discovery["items"]) {
-            let group_name = text(&group["metadata"]["name"]);
-            if !wanted_group.is_empty() && wanted_group != group_name {
-                continue;
-            }
-            for version in items(&group["versions"]) {
-                if let Some(resource) = items(&version["resources"]).find(|resource| is_called(resource, name)) {
-                    return Some(Self {
-                        group: group_name,
-                        version: text(&version["version"]),
-                        kind: text(&resource["responseKind"]["kind"]),
-                        plural: text(&resource["resource"]),
-                        is_namespaced: resource["scope"] == "Namespaced",
-                    });
-                }
-            }
-        }
-        None
+        let (group, version, resource) = discovery.resources().into_iter().find(|(group, _, resource)| {
+            (wanted_group.is_empty() || wanted_group == *group) && is_called(resource, name)
+        })?;
+        Some(Self {
+            group: group.to_owned(),
+            version: version.to_owned(),
+            kind: resource.kind().to_owned(),
+            plural: resource.plural.clone(),
+            is_namespaced: resource.is_namespaced(),
+        })
     }
 
     pub fn is_core(&self, kind: &str) -> bool {
@@ -69,19 +59,11 @@ impl ApiKind {
     }
 }
 
-fn is_called(resource: &Value, name: &str) -> bool {
-    resource["resource"] == name
-        || resource["singularResource"] == name
-        || text(&resource["responseKind"]["kind"]).eq_ignore_ascii_case(name)
-        || items(&resource["shortNames"]).any(|short| short == name)
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+fn is_called(resource: &Resource, name: &str) -> bool {
+    resource.plural == name
+        || resource.singular == name
+        || resource.kind().eq_ignore_ascii_case(name)
+        || resource.short_names.iter().flatten().any(|short| short == name)
 }
 
 #[cfg(test)]
@@ -98,6 +80,7 @@ mod tests {
             json!({"metadata": {"name": name}, "versions": [{"version": "v1", "resources": [resource]}]})
         };
         let discovery = json!({"items": [group("apps"), group("shop.example")]});
+        let discovery = Discovery::parse(discovery.to_string().as_bytes()).unwrap();
         for (name, expected) in [
             ("deploy", Some("/apis/apps/v1/namespaces/n/deployments/a%3Ab")),
             ("Deployment", Some("/apis/apps/v1/namespaces/n/deployments/a%3Ab")),

@@ -4,9 +4,9 @@ use anyhow::{Context, Result};
 use diagnosis::{Check, Scope};
 use hyper::Uri;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
-use serde_json::Value;
+use serde::Deserialize;
 
-use super::{problems, read_explanation};
+use super::{describe_undecodable, problems, read_explanation};
 
 const ROUTE_KINDS: [(&str, &str, &str); 3] = [
     ("Ingress", "networking.k8s.io", "ingresses"),
@@ -23,12 +23,40 @@ struct RouteName {
     name: String,
 }
 
+/// The fields of an Ingress or route that name it and its hosts.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Route {
+    metadata: Metadata,
+    spec: RouteSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Metadata {
+    namespace: String,
+    name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RouteSpec {
+    hostnames: Vec<String>,
+    rules: Vec<Rule>,
+}
+
+#[derive(Deserialize)]
+struct Rule {
+    /// Only in an Ingress.
+    host: Option<String>,
+}
+
 /// Looks for routes in `namespace`, or in all namespaces if it is empty.
 pub async fn explain(api: &ApiClient, url: &str, namespace: &str) -> Result<String> {
     let url = parse_url(url)?;
     let routing = read_explanation(api, &format!("request?url={}", percent_encode(&url.to_string()))).await;
     let host = url.host().unwrap_or_default().trim_end_matches('.').to_lowercase();
-    let routes = routes_of(api, &host, namespace).await;
+    let (routes, undecodable) = routes_of(api, &host, namespace).await;
     let has_routing = routing.is_ok();
     let mut text = match routing {
         Ok(text) => text,
@@ -53,6 +81,9 @@ pub async fn explain(api: &ApiClient, url: &str, namespace: &str) -> Result<Stri
             routes.len() - MAX_ROUTES
         );
     }
+    if let Some(error) = undecodable {
+        text += &format!("\n{}\n", describe_undecodable("some routes", &error));
+    }
     Ok(text)
 }
 
@@ -65,39 +96,38 @@ fn parse_url(text: &str) -> Result<Uri> {
     .with_context(|| format!("invalid URL {text:?}; expected one such as https://shop.example.com/path"))
 }
 
-/// Kinds that the user may not list are left out.
-async fn routes_of(api: &ApiClient, host: &str, namespace: &str) -> Vec<RouteName> {
+/// Kinds that the user may not list are left out. The error is that of a route that could not be decoded.
+async fn routes_of(api: &ApiClient, host: &str, namespace: &str) -> (Vec<RouteName>, Option<serde_json::Error>) {
     let scope = if namespace.is_empty() {
         String::new()
     } else {
         format!("namespaces/{namespace}/")
     };
     let mut routes = Vec::new();
+    let mut undecodable = None;
     for (kind, group, plural) in ROUTE_KINDS {
         let objects = api.list(&format!("/apis/{group}/v1/{scope}{plural}"), "").await;
-        for object in objects
-            .unwrap_or_default()
-            .iter()
-            .filter(|object| has_host(object, host))
-        {
-            let field = |name: &str| object["metadata"][name].as_str().unwrap_or_default().to_owned();
-            routes.push(RouteName {
-                kind,
-                namespace: field("namespace"),
-                name: field("name"),
-            });
+        for object in objects.unwrap_or_default() {
+            match Route::deserialize(&object) {
+                Ok(Route { metadata, spec }) if has_host(&spec, host) => routes.push(RouteName {
+                    kind,
+                    namespace: metadata.namespace,
+                    name: metadata.name,
+                }),
+                Ok(_) => {}
+                Err(error) => undecodable = Some(error),
+            }
         }
     }
-    routes
+    (routes, undecodable)
 }
 
-fn has_host(route: &Value, host: &str) -> bool {
-    let rules = route["spec"]["rules"].as_array().into_iter().flatten();
-    let hostnames = route["spec"]["hostnames"].as_array().into_iter().flatten();
-    let mut names = rules
-        .map(|rule| &rule["host"])
-        .chain(hostnames)
-        .filter_map(Value::as_str);
+fn has_host(route: &RouteSpec, host: &str) -> bool {
+    let mut names = route
+        .rules
+        .iter()
+        .filter_map(|rule| rule.host.as_ref())
+        .chain(&route.hostnames);
     names.any(|name| name == host || name.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix)))
 }
 
@@ -131,7 +161,8 @@ mod tests {
             (json!({"hostnames": ["*.a.shop.example", "shop.example"]}), false),
             (json!({"rules": [{}]}), false),
         ] {
-            assert_eq!(has_host(&json!({"spec": spec}), "a.shop.example"), expected, "{spec}");
+            let route = RouteSpec::deserialize(&spec).unwrap();
+            assert_eq!(has_host(&route, "a.shop.example"), expected, "{spec}");
         }
     }
 }
