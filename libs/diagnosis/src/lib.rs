@@ -21,7 +21,6 @@ mod findings;
 #[cfg(test)]
 mod growth_tests;
 mod heartbeats;
-mod json;
 mod memory;
 mod object;
 mod pod;
@@ -43,7 +42,6 @@ pub use backups::BackupRecord;
 use budget::CancelOnDrop;
 pub use command::command;
 use findings::Findings;
-pub use json::Json;
 pub use report::{Component, Fix, FixAction, Health, LogRef, ObjectRef, Problem, Report, Severity, Tally, Unchecked};
 use snapshot::Snapshot;
 use source::Reader;
