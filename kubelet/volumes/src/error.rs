@@ -65,7 +65,9 @@ pub enum VolumeError {
         /// Creates an empty volume, with the path as its last argument.
         command: &'static str,
     },
-    #[error("PersistentVolume {0} is being restored from a backup; `keelson volume list` shows the progress")]
+    #[error(
+        "PersistentVolume {0} is being restored from a backup; a cluster administrator can follow that with `keelson volume list`"
+    )]
     BeingRestored(String),
     /// The volume's creation could not be recorded in the PVC.
     #[error("cannot record the volume's creation in the status of PersistentVolumeClaim {claim}: {source}")]

@@ -10,9 +10,7 @@ pub enum ResticError {
     NotInstalled,
     #[error("the repository does not exist")]
     NoRepository,
-    #[error(
-        "the repository has another password: it belongs to another cluster, or the Secret kube-system/keelson-volume-backups was replaced"
-    )]
+    #[error("the repository has another password: it was written by another cluster, or with another volume key")]
     WrongPassword,
     #[error("the repository is locked ({0}); the lock of a process that has died is removed after 30 minutes")]
     Locked(String),
@@ -48,9 +46,9 @@ impl ResticError {
         } else if mentions(&["Remove(<lock/"]) && mentions(&["Access Denied"]) {
             "; allow the S3 key s3:DeleteObject below locks/, also with keepAll"
         } else if mentions(&["Access Denied", "Access Key Id", "signature we calculated"]) {
-            "; check the S3 key and its permissions in the cluster configuration"
+            "; check the S3 key and its permissions in the cluster configuration or the BackupLocation"
         } else if mentions(&["x509:"]) {
-            "; check backup.s3Config.caFile"
+            "; check backup.s3Config.caFile, or s3.ca of the BackupLocation"
         } else if mentions(&["dial tcp", "proxyconnect"]) {
             "; check that this host can reach the S3 endpoint"
         } else {

@@ -179,7 +179,7 @@ fn result(claim: &ObjectKey, report: &BackupStatus, backup: Option<&StoredBackup
         None if report.has_no_data => State::Failed(
             "NoData",
             format!(
-                "{claim} has no data on its node: no pod has used it yet, or it is lost; see `keelson volume list`"
+                "{claim} has no data on its node: no pod has used it yet, or it is lost; a cluster administrator can see which with `keelson volume list`"
             ),
         ),
         None if report.is_hook_error => State::Failed(

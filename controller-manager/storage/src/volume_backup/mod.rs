@@ -221,10 +221,12 @@ impl VolumeBackupController {
             schedule.spec.covers(claim.name())
                 && volume.is_some_and(|it| it.annotations().contains_key(BackupPolicy::KEY))
         });
+        let mut unknown = Vec::from_iter(schedule.spec.claim_names.iter().map(String::as_str));
+        unknown.retain(|name| claims.get(&ObjectKey::new(&*key.namespace, *name)).is_none());
         let settings = self.settings()?.map(|cluster| cluster.settings);
         let status = self
             .timetable
-            .status(&schedule, settings.as_ref(), covered.len(), Timestamp::now());
+            .status(&schedule, settings.as_ref(), covered.len(), &unknown, Timestamp::now());
         if status != schedule.status {
             let updated = self
                 .client

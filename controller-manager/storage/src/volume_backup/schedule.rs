@@ -21,6 +21,7 @@ const DAY: i64 = 24 * 3600;
 const SAMPLE_START: i64 = 19_723 * DAY;
 const SAMPLE_END: i64 = SAMPLE_START + 8 * 366 * DAY;
 const MAX_CACHED: usize = 10_000;
+const MAX_NAMED_CLAIMS: usize = 10;
 
 /// The shortest and the longest time between two backups, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,12 +118,13 @@ impl Timetable {
         }))
     }
 
-    /// `claims` is the number of its claims that are backed up.
+    /// `claims` is the number of its claims that are backed up, and `unknown` are those that do not exist.
     pub(super) fn status(
         &self,
         schedule: &BackupSchedule,
         settings: Option<&Settings>,
         claims: usize,
+        unknown: &[&str],
         now: Timestamp,
     ) -> BackupScheduleStatus {
         let (is_ready, reason, message) = match settings.map(|settings| self.of_schedule(&schedule.spec, settings)) {
@@ -132,7 +134,14 @@ impl Timetable {
                 "the cluster takes no volume backups; ask its administrator".to_owned(),
             ),
             Some(Err(error)) => (false, keelson_api::backup_schedule::INVALID, error),
-            Some(Ok(_)) => (true, "InEffect", "the schedule is in effect".to_owned()),
+            Some(Ok(_)) if unknown.is_empty() => (true, "InEffect", "the schedule is in effect".to_owned()),
+            // Still ready, because the claims may be created later.
+            Some(Ok(_)) => {
+                let names = unknown[..unknown.len().min(MAX_NAMED_CLAIMS)].join(", ");
+                let count = unknown.len();
+                let message = format!("the schedule is in effect, but {count} of claimNames do not exist: {names}");
+                (true, "UnknownClaims", message)
+            }
         };
         let mut status = schedule.status.clone();
         status.observed_generation = schedule.metadata.generation;
@@ -205,6 +214,21 @@ mod tests {
     }
 
     #[test]
+    fn status_names_the_claims_that_do_not_exist() {
+        let schedule = schedule("a", &json!({}));
+        let settings = settings(3600, None);
+        for (unknown, expected) in [
+            (vec![], "in effect"),
+            (vec!["dtaa"], "1 of claimNames do not exist: dtaa"),
+            (vec!["a"; 99], ": a, a, a, a, a, a, a, a, a, a"),
+        ] {
+            let status = Timetable::default().status(&schedule, Some(&settings), 0, &unknown, Timestamp::UNIX_EPOCH);
+            let ready = status.conditions.get(READY).unwrap();
+            assert!(ready.message.ends_with(expected), "{status:?}");
+        }
+    }
+
+    #[test]
     fn status_says_why_a_schedule_is_not_in_effect() {
         for (spec, interval, expected) in [
             (json!({"schedule": "*/15 * * * *"}), Some(3600), "in effect"),
@@ -215,7 +239,7 @@ mod tests {
         ] {
             let settings = interval.map(|interval| settings(interval, None));
             let status =
-                Timetable::default().status(&schedule("a", &spec), settings.as_ref(), 2, Timestamp::UNIX_EPOCH);
+                Timetable::default().status(&schedule("a", &spec), settings.as_ref(), 2, &[], Timestamp::UNIX_EPOCH);
             assert!(
                 status.conditions.get(READY).unwrap().message.contains(expected),
                 "{status:?}"
