@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api::Object as _;
 use api::core::v1::Secret;
 use api::meta::ObjectMeta;
@@ -26,7 +26,7 @@ use keelson_host::system::block_on;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use volume_backup::secrets::{self, DESTINATION_KEY, LOCATION_SECRET_PREFIX, MASTER_KEY};
-use volume_backup::{Destination, RepositoryPath, S3Destination};
+use volume_backup::{Destination, RepositoryPath, ResticError, S3Destination};
 
 use super::{Shared, message};
 
@@ -220,11 +220,20 @@ fn resolve(
         destination,
         master_key,
     };
-    let repositories = Repositories::new(access.clone());
+    let repositories = Repositories::named(object.name(), access.clone());
     let namespaces = repositories.namespaces()?;
     // After a change of the key alone, most repositories there can have the new one.
     if tested_key.is_none() && !spec.list_for_owners {
-        repositories.check_key()?;
+        repositories.check_key().map_err(|error| {
+            if !matches!(error.downcast_ref(), Some(ResticError::WrongPassword)) {
+                return error;
+            }
+            let field = if key.is_some() { "volumeKey" } else { "passphrase" };
+            anyhow!(
+                "the {field} in the Secret kube-system/{} does not open the backups",
+                spec.secret_name
+            )
+        })?;
     }
     let mut data = secret_data(&access);
     data.insert(ORIGIN_KEY.to_owned(), origin);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use keelson_api::volume_backup::VolumeBackupStatus;
+use keelson_api::volume_backup::{IMPORTED, VolumeBackupStatus};
 use keelson_api::volume_operation::{COMPLETE, PROGRESSING, Phase};
 use keelson_host::backups::kept::Mark;
 use volume_backup::RepositoryPath;
@@ -18,8 +18,6 @@ const MAX_PER_CLAIM: usize = 1000;
 const MAX_PER_NAMESPACE: usize = 10_000;
 /// Leaves room for the time and the ID in a name of 253 characters.
 const MAX_CLAIM_CHARS: usize = 220;
-/// A condition and not a label, because a tenant must not be able to remove it.
-pub(super) const IMPORTED: &str = "Imported";
 
 pub(super) enum Change<'a> {
     /// With the name. The status follows once the object is in the cache.

@@ -12,7 +12,7 @@ use client::DeleteParams;
 use jiff::Timestamp;
 use keelson_api::backup_import::{BackupImportSpec, BackupImportStatus};
 use keelson_api::backup_location::READY;
-use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec};
+use keelson_api::volume_backup::{IMPORTED, StoredBackup, VolumeBackupSpec};
 use keelson_host::backups::catalog_report::IMPORTING;
 use keelson_host::backups::kept::{self, Mark};
 use keelson_host::backups::repositories::Repositories;
@@ -21,7 +21,7 @@ use volume_backup::RepositoryPath;
 
 use super::index::Index;
 use super::locations::{Locations, identity};
-use super::plan::{self, Change, IMPORTED};
+use super::plan::{self, Change};
 use super::view::{self, Key, Owned, Source, View, key_of};
 use super::{BY_NAMESPACE, BackupImport, Caches, Shared, VolumeBackup, keep, message};
 
@@ -284,7 +284,10 @@ impl Worker {
                     .extend(source.import.clone().map(|name| (name, Err(error))));
                 continue;
             };
-            let location = Repositories::new(access.clone());
+            let location = match &source.location {
+                Some(name) => Repositories::named(name, access.clone()),
+                None => Repositories::new(access.clone()),
+            };
             let index_key = (identity(access), source.namespace.clone());
             used.insert(index_key.clone());
             let index = state.indexes.entry(index_key).or_default();

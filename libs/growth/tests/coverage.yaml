@@ -155,6 +155,7 @@ annotations:
   - keelson.dev/restore
   - keelson.dev/restore-origin
   - keelson.dev/restore-status
+  - keelson.dev/restored-from
   - keelson.dev/restores-volumes
   - keelson.dev/service-proxy
   - keelson.dev/storage-class

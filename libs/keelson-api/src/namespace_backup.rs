@@ -119,4 +119,7 @@ pub struct StoredObjects {
     pub time: Time,
     /// Their number, including the Namespace.
     pub count: u32,
+    /// The BackupLocation, unless the backup is in the cluster's own location.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub location_name: Option<String>,
 }

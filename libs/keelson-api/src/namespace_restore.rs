@@ -5,6 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::backup_import::BackupImportSpec;
 use crate::definition::Definition;
 use crate::namespace_backup::{NamespaceOperation, StoredObjects};
 use crate::volume_backup::StoredBackup;
@@ -77,7 +78,7 @@ pub struct NamespaceRestoreSpec {
     /// Uses the last backups that are not later than this. The default is the time of this object's creation.
     #[serde(default, skip_serializing_if = "is_default")]
     pub before: Option<Time>,
-    /// The BackupLocation. The default is the cluster's own location.
+    /// The BackupLocation. The default is the cluster's own location, and those with `listForOwners`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(min = 1, max = 63))]
     pub location_name: Option<String>,
@@ -94,6 +95,27 @@ pub struct NamespaceRestoreSpec {
 impl NamespaceRestoreSpec {
     pub fn target(&self) -> &str {
         self.target_namespace.as_deref().unwrap_or(&self.source_namespace)
+    }
+
+    /// What offers the claim's backup to the target.
+    pub fn import_of(&self, claim: &ClaimRestore) -> BackupImportSpec {
+        BackupImportSpec {
+            source_namespace: self.source_namespace.clone(),
+            source_namespace_uid: Some(claim.namespace_uid.clone()),
+            location_name: claim.backup.location_name.clone(),
+            target_namespace: self.target().to_owned(),
+        }
+    }
+
+    /// Those of all claims, each once.
+    pub fn imports(&self, claims: &[ClaimRestore]) -> Vec<BackupImportSpec> {
+        let mut imports = Vec::new();
+        for import in claims.iter().map(|claim| self.import_of(claim)) {
+            if !imports.contains(&import) {
+                imports.push(import);
+            }
+        }
+        imports
     }
 }
 
@@ -138,6 +160,9 @@ pub struct ClaimRestore {
     pub name: String,
     /// The backup of its volume.
     pub backup: StoredBackup,
+    /// The UID of the namespace in which that was taken.
+    #[serde(rename = "namespaceUID", skip_serializing_if = "is_default")]
+    pub namespace_uid: String,
     /// The VolumeBackup that stands for it in the target namespace.
     #[serde(skip_serializing_if = "is_default")]
     pub volume_backup_name: String,

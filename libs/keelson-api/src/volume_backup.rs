@@ -9,6 +9,12 @@ use crate::definition::Definition;
 use crate::volume_operation::{Summary, VolumeOperation};
 use crate::{Time, is_default};
 
+/// The condition of a backup that the namespace does not own. It is not a label, because a tenant must not be able to
+/// remove it.
+pub const IMPORTED: &str = "Imported";
+/// The condition of a backup that does not expire.
+pub const KEPT: &str = "Kept";
+
 pub(crate) fn definition() -> Value {
     let definition = Definition {
         description: "VolumeBackup backs up the local volume of a PersistentVolumeClaim once. The backup expires like \
@@ -81,8 +87,8 @@ pub struct VolumeBackupSpec {
     #[serde(rename = "existingID", default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 64), regex(pattern = "^[0-9a-f]{8,}$"))]
     pub existing_id: Option<String>,
-    /// The backup does not expire until you set this to false, even if the object, the claim or the namespace is
-    /// deleted. The condition `Kept` confirms it.
+    /// The backup and the others of its group do not expire until you set this to false, even if the object, the claim
+    /// or the namespace is deleted. The condition `Kept` confirms it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<bool>,
     /// Exempts the backup from its volume's limit of 20 requested backups in a row, and then one every 15 minutes. It

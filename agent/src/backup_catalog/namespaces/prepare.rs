@@ -189,7 +189,7 @@ mod tests {
                 capacity_bytes: 2048,
                 ..StoredBackup::default()
             },
-            finished: false,
+            ..ClaimRestore::default()
         }];
         let target = Target {
             source: "shop",

@@ -1,10 +1,12 @@
 //! Carries out a NamespaceRestore: chooses the backups, claims the namespace, imports the volumes' backups, creates the
 //! objects, and waits for the data. Each choice is in the status before anything depends on it.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result};
 use api::CustomKind as _;
 use api::Object as _;
-use api::core::v1::Namespace;
+use api::core::v1::{Namespace, PersistentVolumeClaim};
 use api::meta::{ObjectMeta, OwnerReference};
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::backup_import::BackupImportSpec;
@@ -12,14 +14,15 @@ use keelson_api::backup_location::READY;
 use keelson_api::namespace_backup::{MAX_CLAIMS, StoredObjects};
 use keelson_api::namespace_restore::{MAX_WARNINGS, NamespaceRestoreSpec, NamespaceRestoreStatus, OBJECTS_RESTORED};
 use keelson_host::backups::catalog_report::IMPORTING;
+use keelson_host::backups::claims::ClaimName;
 use keelson_host::backups::objects::is_absent;
 use keelson_host::backups::repositories::Repositories;
+use keelson_host::backups::search_path::{SearchPath, oldest_first};
 use keelson_host::system::block_on;
 use keelson_host::system::output::single_line;
 use serde_json::{Value, json};
-use volume_backup::RepositoryPath;
 
-use super::choose::{Backups, choose};
+use super::choose::{Found, Request, SavedClaim};
 use super::create::Pass;
 use super::prepare::{self, Target};
 use super::requests::{Operation, State, Step};
@@ -30,6 +33,9 @@ use crate::backup_catalog::{BY_NAMESPACE, message};
 /// Annotation on a Namespace: the last NamespaceRestores into it, as `NAME=UID` with commas between them. One that is
 /// created again under its name, as from Git, is refused.
 const RESTORES_ANNOTATION: &str = "keelson.dev/namespace-restores";
+/// Annotation on a Namespace: the UIDs of the last namespaces that were restored into it, with commas between them. A
+/// claim without a backup of its own can get one of theirs.
+const RESTORED_FROM_ANNOTATION: &str = "keelson.dev/restored-from";
 const MAX_REMEMBERED: usize = 20;
 /// The catalog lists an import's source every five minutes.
 const IMPORT_TIME: SignedDuration = SignedDuration::from_mins(15);
@@ -42,7 +48,9 @@ impl Operation for NamespaceRestoreSpec {
         let state = step.next(status)?;
         // The target's users must not go on reading the source's backups.
         if matches!(state, State::Succeeded(_) | State::Failed(..)) && !status.target_namespace_uid.is_empty() {
-            block_on(step.api.delete_custom::<BackupImportSpec>("", &step.import_name()))??;
+            for index in 0..step.object.spec.imports(&status.claims).len() {
+                block_on(step.api.delete_custom::<BackupImportSpec>("", &step.import_name(index)))??;
+            }
         }
         Ok(state)
     }
@@ -81,9 +89,9 @@ impl Step<'_, NamespaceRestoreSpec> {
             return block_on(data::follow(self.api, &self.context.caches, status, restored))?;
         }
         if status.claims.iter().any(|claim| claim.volume_backup_name.is_empty()) {
-            return self.import(status, &stored);
+            return self.import(status);
         }
-        let objects = self.location()?.load_objects(&spec.source_namespace, &stored)?;
+        let objects = self.load_objects(&stored)?;
         self.create(status, &objects)?;
         let conditions = &mut status.summary.conditions;
         conditions.set(
@@ -99,18 +107,31 @@ impl Step<'_, NamespaceRestoreSpec> {
         Ok(State::Running("RestoringVolumes", "restoring the volumes".into()))
     }
 
-    fn location(&self) -> Result<Repositories> {
-        let access = match &self.object.spec.location_name {
-            Some(name) => {
-                let access = self.locations.others.get(name).and_then(|it| it.access.clone());
-                access.with_context(|| format!("the BackupLocation {name} does not exist or is not ready"))?
-            }
-            None => {
-                let access = self.locations.own.clone();
-                access.context("volume backups are off in this cluster; name a BackupLocation")?
-            }
+    fn location(&self, name: Option<&str>) -> Result<Repositories> {
+        let Some(name) = name else {
+            let access = self.locations.own.clone();
+            let access = access.context("volume backups are off in this cluster; name a BackupLocation")?;
+            return Ok(Repositories::new(access));
         };
-        Ok(Repositories::new(access))
+        let access = self.locations.others.get(name).and_then(|it| it.access.clone());
+        let access = access.with_context(|| format!("the BackupLocation {name} does not exist or is not ready"))?;
+        Ok(Repositories::named(name, access))
+    }
+
+    fn search_path(&self) -> Result<SearchPath> {
+        let named = self.object.spec.location_name.as_deref();
+        let mut search_path = SearchPath::new(self.location(named)?);
+        for (name, location) in &self.locations.others {
+            if named.is_none() && location.own_until.is_some() {
+                search_path.add_previous(name, self.location(Some(name)));
+            }
+        }
+        Ok(search_path)
+    }
+
+    fn load_objects(&self, stored: &StoredObjects) -> Result<Vec<Value>> {
+        let location = self.location(stored.location_name.as_deref())?;
+        location.load_objects(&self.object.spec.source_namespace, stored)
     }
 
     fn plan(&self, status: &mut Status) -> Result<State> {
@@ -121,24 +142,42 @@ impl Step<'_, NamespaceRestoreSpec> {
         if let Some(refusal) = check_target(spec.target(), target.as_ref(), self.object.name(), self.uid()) {
             return Ok(refusal);
         }
-        let location = self.location()?;
+        let search_path = self.search_path()?;
         // The creation time is rounded down, like those of the backups.
         let before = spec.before.map_or(self.creation_time(), |time| time.0);
-        let mut candidates = location.object_backups(source)?.into_iter();
-        let Some(stored) = candidates.rfind(|stored| stored.time.0 <= before) else {
+        let object_backups = search_path.object_backups(source)?;
+        let Some(stored) = object_backups.iter().rfind(|stored| stored.time.0 <= before).cloned() else {
             return Ok(State::Failed(
                 "NoBackup",
                 format!("{source} has no backup of its objects until {before:.0}; see `keelson namespace backups`"),
             ));
         };
-        let objects = location.load_objects(source, &stored)?;
-        let mut headers = Vec::from_iter(objects.iter().map(Header::of));
-        headers.retain(|header| header.group_kind() == ("", "PersistentVolumeClaim"));
-        if headers.len() > MAX_CLAIMS {
+        let objects = self.load_objects(&stored)?;
+        let mut saved = Vec::new();
+        for object in &objects {
+            if Header::of(object).group_kind() == ("", "PersistentVolumeClaim") {
+                saved.push(PersistentVolumeClaim::from_value(object.clone())?);
+            }
+        }
+        if saved.len() > MAX_CLAIMS {
             let message = format!("the namespace has more than {MAX_CLAIMS} claims");
             return Ok(State::Failed("TooManyClaims", message));
         }
-        let (claims, warnings) = choose(&self.backups_of(&location, &headers)?, before);
+        let saved = self.with_backups(&search_path, saved, before)?;
+        let annotations = saved_namespace(&objects).metadata.annotations.unwrap_or_default();
+        let restored_from = annotations.get(RESTORED_FROM_ANNOTATION).map_or("", String::as_str);
+        let request = Request {
+            source,
+            before,
+            namespace_uid: &stored.namespace_uid,
+            predecessors: restored_from.split_terminator(',').collect(),
+            object_backups: &object_backups,
+            unreadable: search_path.skipped(),
+        };
+        let (claims, warnings) = match request.choose(&saved) {
+            Ok(chosen) => chosen,
+            Err(text) => return Ok(State::Failed("NoVolumeBackup", text)),
+        };
         for claim in &claims {
             let class = block_on(data::class_of(self.api, claim))??;
             if let Err(error) = volume_planning::restore::check_class(class.as_ref(), &claim.backup) {
@@ -149,7 +188,8 @@ impl Step<'_, NamespaceRestoreSpec> {
         status.creates_namespace = target.is_none();
         status.warnings.clear();
         if status.creates_namespace {
-            warn(status, self.new_namespace(&objects).1);
+            let (_, warnings) = self.new_namespace(&objects, status);
+            warn(status, warnings);
         }
         warn(status, warnings);
         if spec.dry_run {
@@ -165,41 +205,62 @@ impl Step<'_, NamespaceRestoreSpec> {
     }
 
     /// Leaves out the claims that exist in the target, and so keep their data.
-    fn backups_of(&self, location: &Repositories, claims: &[Header]) -> Result<Backups> {
+    fn with_backups(
+        &self,
+        search_path: &SearchPath,
+        mut claims: Vec<PersistentVolumeClaim>,
+        before: Timestamp,
+    ) -> Result<Vec<SavedClaim>> {
         let spec = &self.object.spec;
         let collection = format!("{}/persistentvolumeclaims", namespace_path(spec.target()));
         let existing = Vec::from_iter(block_on(self.api.list(&collection, ""))??.iter().map(Header::of));
-        let mut backups = Backups::new();
+        claims.retain(|claim| existing.iter().all(|other| other.name() != claim.name()));
+        let mut saved = Vec::new();
         for claim in claims {
-            let uid = claim.metadata.uid.as_deref().unwrap_or_default();
-            let path = RepositoryPath::new(&spec.source_namespace, claim.name(), uid);
-            let Some(path) = path.filter(|_| existing.iter().all(|other| other.name() != claim.name())) else {
-                continue;
-            };
-            let points = match location.points_in_background(&path) {
-                Err(error) if is_absent(&error) => Vec::new(),
-                points => points?,
-            };
-            let mut stored = Vec::from_iter(points.iter().map(|point| point.stored()));
-            for backup in &mut stored {
-                backup.location_name.clone_from(&spec.location_name);
+            let mut backups = self.backups_of(search_path, &claim, true)?;
+            // Each repository costs a run of restic.
+            if backups.iter().all(|found| found.backup.time.0 > before) {
+                backups.extend(self.backups_of(search_path, &claim, false)?);
             }
-            backups.insert(path.claim, stored);
+            saved.push(SavedClaim { claim, backups });
         }
-        Ok(backups)
+        Ok(saved)
+    }
+
+    /// The claim's own, or else those of the other claims with its name.
+    fn backups_of(&self, search_path: &SearchPath, claim: &PersistentVolumeClaim, is_own: bool) -> Result<Vec<Found>> {
+        let name = ClaimName::parse(claim.name(), &self.object.spec.source_namespace)?;
+        let points = search_path.search(|location| {
+            let mut points = Vec::new();
+            let mut paths = location.of_claim(&name)?;
+            paths.retain(|path| (path.uid == claim.uid()) == is_own);
+            for path in &paths {
+                match location.points_in_background(path) {
+                    Err(error) if is_absent(&error) => (),
+                    found => points.extend(found?),
+                }
+            }
+            Ok(points)
+        })?;
+        let found = oldest_first(points).into_iter().map(|point| Found {
+            backup: point.stored(),
+            is_own,
+            namespace_uid: point.snapshot.origin().namespace_uid,
+        });
+        Ok(found.collect())
     }
 
     /// Also returns warnings.
-    fn new_namespace(&self, objects: &[Value]) -> (Value, Vec<String>) {
+    fn new_namespace(&self, objects: &[Value], status: &Status) -> (Value, Vec<String>) {
         let spec = &self.object.spec;
-        let mut headers = objects.iter().map(Header::of);
-        let saved = headers.find(|header| header.group_kind() == ("", "Namespace"));
-        let saved = saved.unwrap_or_default();
+        let saved = saved_namespace(objects);
         let is_original = spec.location_name.is_none() && spec.target() == spec.source_namespace;
         let (labels, warnings) = prepare::namespace_labels(&saved, is_original);
         let mut annotations = saved.metadata.annotations.unwrap_or_default();
         let record = with_restore("", self.object.name(), self.uid());
         annotations.insert(RESTORES_ANNOTATION.to_owned(), record);
+        let earlier = annotations.remove(RESTORED_FROM_ANNOTATION).unwrap_or_default();
+        annotations.insert(RESTORED_FROM_ANNOTATION.to_owned(), with_sources(&earlier, status));
         let metadata = json!({"name": spec.target(), "labels": labels, "annotations": annotations});
         (
             json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}),
@@ -216,15 +277,18 @@ impl Step<'_, NamespaceRestoreSpec> {
         }
         let written = match &target {
             None => {
-                let objects = self.location()?.load_objects(&spec.source_namespace, stored)?;
-                block_on(self.api.create(NAMESPACES, &self.new_namespace(&objects).0))??
+                let objects = self.load_objects(stored)?;
+                block_on(self.api.create(NAMESPACES, &self.new_namespace(&objects, status).0))??
             }
             Some(target) => {
                 let old = restores_of(target);
                 let new = with_restore(old, self.object.name(), self.uid());
                 // Another client may have created it since the plan.
                 status.creates_namespace &= new == old;
-                let metadata = json!({"uid": target.uid(), "annotations": {RESTORES_ANNOTATION: new}});
+                let earlier = target.annotations().get(RESTORED_FROM_ANNOTATION);
+                let sources = with_sources(earlier.map_or("", String::as_str), status);
+                let annotations = json!({RESTORES_ANNOTATION: new, RESTORED_FROM_ANNOTATION: sources});
+                let metadata = json!({"uid": target.uid(), "annotations": annotations});
                 block_on(self.api.patch(&path, &json!({"metadata": metadata})))??
             }
         };
@@ -232,34 +296,42 @@ impl Step<'_, NamespaceRestoreSpec> {
         Ok(import_progress(status))
     }
 
-    fn import_name(&self) -> String {
-        format!("restore-{}", self.uid())
+    /// `index` is that in [`NamespaceRestoreSpec::imports`].
+    fn import_name(&self, index: usize) -> String {
+        format!("restore-{}-{index}", self.uid())
     }
 
-    fn import(&self, status: &mut Status, stored: &StoredObjects) -> Result<State> {
-        let spec = &self.object.spec;
-        let Some(import) = block_on(self.api.get_custom::<BackupImportSpec>("", &self.import_name()))?? else {
-            let owner = OwnerReference {
-                api_version: NamespaceRestoreSpec::api_version(),
-                kind: NamespaceRestoreSpec::KIND.to_owned(),
-                name: self.object.name().to_owned(),
-                uid: self.uid().to_owned(),
-                ..OwnerReference::default()
-            };
-            let metadata = ObjectMeta {
-                name: Some(self.import_name()),
-                owner_references: Some(vec![owner]),
-                ..ObjectMeta::default()
-            };
-            let import = BackupImportSpec {
-                source_namespace: spec.source_namespace.clone(),
-                source_namespace_uid: Some(stored.namespace_uid.clone()),
-                location_name: spec.location_name.clone(),
-                target_namespace: spec.target().to_owned(),
-            };
-            block_on(self.api.create_custom(&metadata, &import))??;
-            return Ok(import_progress(status));
+    fn create_import(&self, name: String, import: &BackupImportSpec) -> Result<()> {
+        let owner = OwnerReference {
+            api_version: NamespaceRestoreSpec::api_version(),
+            kind: NamespaceRestoreSpec::KIND.to_owned(),
+            name: self.object.name().to_owned(),
+            uid: self.uid().to_owned(),
+            ..OwnerReference::default()
         };
+        let metadata = ObjectMeta {
+            name: Some(name),
+            owner_references: Some(vec![owner]),
+            ..ObjectMeta::default()
+        };
+        block_on(self.api.create_custom(&metadata, import))?.map(drop)
+    }
+
+    fn import(&self, status: &mut Status) -> Result<State> {
+        let spec = &self.object.spec;
+        let wanted = spec.imports(&status.claims);
+        let mut imports = Vec::new();
+        for (index, import) in wanted.iter().enumerate() {
+            let name = self.import_name(index);
+            let existing = block_on(self.api.get_custom::<BackupImportSpec>("", &name))??;
+            match existing {
+                Some(existing) => imports.push(existing),
+                None => self.create_import(name, import)?,
+            }
+        }
+        if imports.len() < wanted.len() {
+            return Ok(import_progress(status));
+        }
         let mut objects = self.context.caches.backups.by_index(BY_NAMESPACE, spec.target());
         // Those of the catalog have no TTL.
         objects.sort_by_key(|object| object.spec.existing_id.is_none());
@@ -268,11 +340,15 @@ impl Step<'_, NamespaceRestoreSpec> {
             let object = objects.iter().find(|it| it.status.backup.as_ref().map(key_of) == key);
             claim.volume_backup_name = object.map(|object| object.name().to_owned()).unwrap_or_default();
         }
+        let missing = status.claims.iter().find(|claim| claim.volume_backup_name.is_empty());
+        let import = missing.and_then(|claim| imports.iter().find(|import| import.spec == spec.import_of(claim)));
+        let Some((claim, import)) = missing.zip(import) else {
+            return Ok(import_progress(status));
+        };
         let created = import.metadata.creation_timestamp.as_ref();
         let is_late = created.is_some_and(|time| Timestamp::now().duration_since(time.0) > IMPORT_TIME);
         let ready = import.status.conditions.get(READY);
-        let missing = status.claims.iter().find(|claim| claim.volume_backup_name.is_empty());
-        let Some((claim, ready)) = missing.zip(ready.filter(|ready| ready.reason != IMPORTING)) else {
+        let Some(ready) = ready.filter(|ready| ready.reason != IMPORTING) else {
             return Ok(import_progress(status));
         };
         let text = format!("the backup of {} is not imported: {}", claim.name, ready.message);
@@ -323,6 +399,20 @@ fn warn(status: &mut Status, warnings: Vec<String>) {
     status.warnings.truncate(MAX_WARNINGS);
 }
 
+fn saved_namespace(objects: &[Value]) -> Header {
+    let mut headers = objects.iter().map(Header::of);
+    let saved = headers.find(|header| header.group_kind() == ("", "Namespace"));
+    saved.unwrap_or_default()
+}
+
+/// The value of [`RESTORED_FROM_ANNOTATION`], with the namespaces whose data this restore brings as the first.
+fn with_sources(old: &str, status: &Status) -> String {
+    let new = status.claims.iter().map(|claim| claim.namespace_uid.as_str());
+    let mut seen = BTreeSet::new();
+    let uids = new.chain(old.split_terminator(',')).filter(|uid| seen.insert(*uid));
+    Vec::from_iter(uids.take(MAX_REMEMBERED)).join(",")
+}
+
 fn restores_of(namespace: &Namespace) -> &str {
     let text = namespace.annotations().get(RESTORES_ANNOTATION);
     text.map_or("", String::as_str)
@@ -364,7 +454,24 @@ fn check_target(target: &str, namespace: Option<&Namespace>, name: &str, uid: &s
 
 #[cfg(test)]
 mod tests {
+    use keelson_api::namespace_restore::ClaimRestore;
+
     use super::*;
+
+    #[test]
+    fn namespace_remembers_whose_data_it_has() {
+        for (old, uids, expected) in [("", "a a", "a"), ("b,a", "a c", "a,c,b"), ("b", "", "b")] {
+            let claim = |uid: &str| ClaimRestore {
+                namespace_uid: uid.into(),
+                ..ClaimRestore::default()
+            };
+            let status = Status {
+                claims: uids.split_whitespace().map(claim).collect(),
+                ..Status::default()
+            };
+            assert_eq!(with_sources(old, &status), expected);
+        }
+    }
 
     #[test]
     fn restore_from_git_is_carried_out_once() {

@@ -1,18 +1,21 @@
 //! `keelson namespace`: creates and follows the NamespaceBackups and NamespaceRestores that keelson-agent carries out.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use api::CustomKind as _;
 use api::meta::ObjectMeta;
 use client::TypedObject;
 use jiff::Timestamp;
+use keelson_api::backup_import::BackupImportSpec;
 use keelson_api::namespace_backup::{NamespaceBackupSpec, NamespaceOperation};
 use keelson_api::namespace_restore::{MAX_WARNINGS, NamespaceRestoreSpec, NamespaceRestoreStatus};
 use keelson_api::volume_operation::{Phase, Summary};
 use keelson_host::backups::repositories::Repositories;
+use keelson_host::backups::search_path::SearchPath;
 use keelson_host::cluster::api::{ApiClient, is_not_found, percent_encode, status_code};
 use keelson_host::cluster::kubeconfig::KubeconfigFlags;
-use keelson_host::cluster::volume_backups;
 use keelson_host::system::{block_on, output, report};
 use serde_json::json;
 
@@ -43,7 +46,7 @@ enum NamespaceCommand {
     Backups {
         /// The namespace.
         namespace: Option<String>,
-        /// The BackupLocation [default: the cluster's own location].
+        /// The BackupLocation [default: the cluster's own and previous locations].
         #[arg(long, value_name = "NAME")]
         location: Option<String>,
     },
@@ -61,7 +64,7 @@ struct RestoreArguments {
     /// Use the last backups that are not later than this time, such as 2026-03-01T09:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: Option<Timestamp>,
-    /// The BackupLocation [default: the cluster's own location].
+    /// The BackupLocation [default: the cluster's own and previous locations].
     #[arg(long, value_name = "NAME")]
     location: Option<String>,
     /// Only show what would be restored.
@@ -101,17 +104,14 @@ fn back_up(api: &ApiClient, namespace: &str) -> Result<()> {
 }
 
 fn list(api: &ApiClient, namespace: Option<&str>, location: Option<&str>) -> Result<()> {
-    let repositories = match location {
-        Some(name) => Repositories::new(block_on(volume_backups::read_location(api, name))??),
-        None => Repositories::of_cluster(api)?,
-    };
+    let search_path = SearchPath::of_cluster(api, location)?;
     let names = match namespace {
-        Some(name) => vec![name.to_owned()],
-        None => repositories.namespaces()?,
+        Some(name) => BTreeSet::from([name.to_owned()]),
+        None => BTreeSet::from_iter(search_path.search(Repositories::namespaces)?),
     };
     let mut rows = Vec::new();
     for name in &names {
-        let backups = repositories.object_backups(name)?;
+        let backups = search_path.object_backups(name)?;
         let skipped = namespace.map_or(backups.len().saturating_sub(1), |_| 0);
         rows.extend(backups.into_iter().skip(skipped).map(|backup| (name, backup)));
     }
@@ -172,7 +172,33 @@ fn restore(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
     }
     let status = block_on(carry_out(api, &target, &spec))??.status;
     describe(&status).into_iter().for_each(output::line);
-    conclude(&status.summary)
+    conclude(&status.summary)?;
+    history_advice(&spec, &status).into_iter().for_each(output::line);
+    Ok(())
+}
+
+/// A namespace that returns under its name has a new UID, so it does not own its earlier backups.
+fn history_advice(spec: &NamespaceRestoreSpec, status: &NamespaceRestoreStatus) -> Vec<String> {
+    let target = spec.target();
+    let mut imports = spec.imports(&status.claims);
+    imports.retain(|import| import.source_namespace_uid.as_ref() != Some(&status.target_namespace_uid));
+    if target != spec.source_namespace || imports.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = vec![format!(
+        "note: {target} is a new namespace, so it has no VolumeBackups of the earlier backups; to list them there, run:"
+    )];
+    for import in imports {
+        let object = json!({
+            "apiVersion": BackupImportSpec::api_version(),
+            "kind": BackupImportSpec::KIND,
+            "metadata": {"generateName": format!("{target}-history-")},
+            "spec": import,
+        });
+        let quoted = object.to_string().replace('\'', r"'\''");
+        lines.push(format!("  echo '{quoted}' | kubectl create -f -"));
+    }
+    lines
 }
 
 fn describe(status: &NamespaceRestoreStatus) -> Vec<String> {
@@ -251,6 +277,37 @@ mod tests {
     use keelson_api::namespace_restore::ClaimRestore;
 
     use super::*;
+
+    #[test]
+    fn namespace_that_returns_is_told_how_to_list_its_backups() {
+        for (target, uids, commands) in [
+            (None, "old old", 1),
+            (None, "old older", 2),
+            (None, "new", 0),
+            (Some("copy"), "old", 0),
+        ] {
+            let spec = NamespaceRestoreSpec {
+                source_namespace: "shop".into(),
+                target_namespace: target.map(String::from),
+                ..NamespaceRestoreSpec::default()
+            };
+            let claim = |uid: &str| ClaimRestore {
+                namespace_uid: uid.into(),
+                ..ClaimRestore::default()
+            };
+            let status = NamespaceRestoreStatus {
+                target_namespace_uid: "new".into(),
+                claims: uids.split(' ').map(claim).collect(),
+                ..NamespaceRestoreStatus::default()
+            };
+            let advice = history_advice(&spec, &status).concat();
+            assert_eq!(
+                advice.matches(r#""sourceNamespaceUID":"old"#).count(),
+                commands,
+                "{advice}"
+            );
+        }
+    }
 
     #[test]
     fn result_names_each_backup_and_says_when_warnings_are_missing() {

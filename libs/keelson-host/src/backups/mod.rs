@@ -9,6 +9,7 @@ pub mod objects;
 pub mod passphrase;
 pub mod repositories;
 pub mod s3;
+pub mod search_path;
 pub mod verification;
 pub mod volume_key;
 

@@ -83,12 +83,13 @@ fn file_name(name: &str) -> String {
 }
 
 /// `None` for a snapshot that Keelson did not take.
-fn stored_objects(path: &RepositoryPath, snapshot: &Snapshot) -> Option<StoredObjects> {
+fn stored_objects(location: &Repositories, path: &RepositoryPath, snapshot: &Snapshot) -> Option<StoredObjects> {
     Some(StoredObjects {
         namespace_uid: path.uid.clone(),
         id: snapshot.id.clone(),
         time: snapshot.time.into(),
         count: snapshot.object_count()?,
+        location_name: location.name().map(String::from),
     })
 }
 
@@ -101,7 +102,11 @@ impl Repositories {
                 Err(error) if is_absent(&error) => continue,
                 snapshots => snapshots?,
             };
-            backups.extend(snapshots.iter().filter_map(|snapshot| stored_objects(&path, snapshot)));
+            backups.extend(
+                snapshots
+                    .iter()
+                    .filter_map(|snapshot| stored_objects(self, &path, snapshot)),
+            );
         }
         backups.sort_by_key(|backup| backup.time);
         Ok(backups)
@@ -125,7 +130,7 @@ impl Repositories {
         let digest = files.digest();
         let last = snapshots.iter().max_by_key(|snapshot| snapshot.time);
         let same = last.filter(|last| !is_forced && last.tag("digest") == Some(digest.as_str()));
-        if let Some(stored) = same.and_then(|last| stored_objects(path, last)) {
+        if let Some(stored) = same.and_then(|last| stored_objects(self, path, last)) {
             return Ok(stored);
         }
         let staged = files.stage()?;
@@ -142,6 +147,7 @@ impl Repositories {
             id: snapshot_id(&output).context("restic has reported no snapshot")?,
             time: time.into(),
             count: files.files.len().try_into()?,
+            location_name: self.name().map(String::from),
         })
     }
 

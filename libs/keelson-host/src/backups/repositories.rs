@@ -20,7 +20,7 @@ use crate::cluster::volume_backups::{self, VolumeBackupAccess};
 use crate::config::backup::S3Settings;
 use crate::config::volume_backup::{backup_destination, node_backup_settings};
 use crate::config::{ClusterConfig, HttpProxy};
-use crate::system::{block_on, host, output};
+use crate::system::{block_on, host};
 
 /// `/tmp` is often in memory.
 const SCRATCH_PARENT: &str = "/var/tmp";
@@ -35,15 +35,18 @@ const ACCESS_MODES: [&str; 4] = ["ReadWriteOnce", "ReadWriteOncePod", "ReadWrite
 /// A backup that can be restored.
 #[derive(Clone, Debug)]
 pub struct RestorePoint {
+    /// The BackupLocation, unless it is in the cluster's own location.
+    pub location_name: Option<String>,
     pub repository: RepositoryPath,
     pub snapshot: Snapshot,
     pub volume: VolumeDescription,
 }
 
 impl RestorePoint {
-    fn all(repository: &RepositoryPath, snapshots: Vec<Snapshot>) -> Vec<Self> {
+    fn all(location: &Repositories, repository: &RepositoryPath, snapshots: Vec<Snapshot>) -> Vec<Self> {
         let point = |snapshot: Snapshot| {
             Some(Self {
+                location_name: location.name.clone(),
                 repository: repository.clone(),
                 volume: snapshot.volume()?,
                 snapshot,
@@ -63,7 +66,7 @@ impl RestorePoint {
             volume_mode: VolumeMode::new(self.volume.is_block),
             storage_class_name: self.volume.class.clone(),
             access_modes: vec![self.volume.access_mode.clone()],
-            location_name: None,
+            location_name: self.location_name.clone(),
             node_name: origin.node,
             group: origin.group.map(|(id, size)| BackupGroup { id, size }),
             inconsistent: origin.is_inconsistent,
@@ -91,6 +94,7 @@ pub fn sanitized(mut backup: StoredBackup) -> StoredBackup {
 }
 
 pub struct Repositories {
+    name: Option<String>,
     access: VolumeBackupAccess,
 }
 
@@ -102,7 +106,28 @@ pub struct OpenRepository {
 
 impl Repositories {
     pub fn new(access: VolumeBackupAccess) -> Self {
-        Self { access }
+        Self { name: None, access }
+    }
+
+    /// Those of a BackupLocation.
+    pub fn named(name: &str, access: VolumeBackupAccess) -> Self {
+        Self {
+            name: Some(name.to_owned()),
+            access,
+        }
+    }
+
+    /// Those of the BackupLocation, or else of the cluster's own location.
+    pub fn of_location(api: &ApiClient, name: Option<&str>) -> Result<Self> {
+        match name {
+            Some(name) => Ok(Self::named(name, block_on(volume_backups::read_location(api, name))??)),
+            None => Self::of_cluster(api),
+        }
+    }
+
+    /// `None` for the cluster's own location.
+    pub fn name(&self) -> Option<&str> {
+        self.name.as_deref()
     }
 
     pub fn of_cluster(api: &ApiClient) -> Result<Self> {
@@ -161,7 +186,7 @@ impl Repositories {
     pub fn snapshot_ids(&self, path: &RepositoryPath) -> Result<BTreeSet<String>> {
         let mut names = match &self.access.destination {
             Destination::Directory(directory) => {
-                list_directory(&mounted(directory)?.join(format!("{path}/snapshots")), false)?
+                list_directory(&self.mounted(directory)?.join(format!("{path}/snapshots")), false)?
             }
             Destination::S3(s3) => {
                 let listed = block_on(s3_client(s3)?.list(&format!("{}{path}/snapshots/", s3.prefix)))?;
@@ -194,7 +219,7 @@ impl Repositories {
 
     /// For a daemon, in any order.
     pub fn points_in_background(&self, path: &RepositoryPath) -> Result<Vec<RestorePoint>> {
-        Ok(RestorePoint::all(path, self.snapshots_in_background(path)?))
+        Ok(RestorePoint::all(self, path, self.snapshots_in_background(path)?))
     }
 
     /// It takes no lock.
@@ -233,22 +258,7 @@ impl Repositories {
             Err(ResticError::NoRepository) => Vec::new(),
             snapshots => snapshots.with_context(|| self.url(path))?,
         };
-        Ok(RestorePoint::all(path, snapshots))
-    }
-
-    /// Oldest first. A repository that cannot be read is an error only if it is `current`'s or the only one.
-    pub fn points_of(&self, claim: &ClaimName, current: Option<&RepositoryPath>) -> Result<Vec<RestorePoint>> {
-        let paths = self.of_claim(claim)?;
-        let mut points = Vec::new();
-        for path in &paths {
-            match self.points_in(path) {
-                Ok(found) => points.extend(found),
-                Err(error) if current == Some(path) || paths.len() == 1 => return Err(error),
-                Err(error) => output::line(format_args!("warning: {error:#}")),
-            }
-        }
-        points.sort_by_key(|point| point.snapshot.time);
-        Ok(points)
+        Ok(RestorePoint::all(self, path, snapshots))
     }
 
     pub fn delete(&self, path: &RepositoryPath) -> Result<()> {
@@ -269,10 +279,20 @@ impl Repositories {
         }
     }
 
+    fn mounted<'a>(&self, directory: &'a str) -> Result<&'a Path> {
+        if let Some(name) = &self.name {
+            ensure!(
+                Path::new(directory).is_dir(),
+                "{directory} does not exist on this host; check the url of the BackupLocation {name}, and mount its storage"
+            );
+        }
+        mounted(directory)
+    }
+
     /// `parent` is empty or ends with a slash.
     fn subdirectories(&self, parent: &str) -> Result<Vec<String>> {
         let mut names = match &self.access.destination {
-            Destination::Directory(directory) => list_directory(&mounted(directory)?.join(parent), true)?,
+            Destination::Directory(directory) => list_directory(&self.mounted(directory)?.join(parent), true)?,
             Destination::S3(s3) => {
                 let prefix = format!("{}{parent}", s3.prefix);
                 let listed = block_on(s3_client(s3)?.subdirectories(&prefix))?;
@@ -467,6 +487,11 @@ mod tests {
         });
         let path: RepositoryPath = "shop/data/1".parse().unwrap();
         assert!(repositories.snapshot_ids(&path).is_err());
+        let named = Repositories::named("old", repositories.access.clone());
+        for (location, expected) in [(&repositories, "backup.folder"), (&named, "BackupLocation old")] {
+            let error = location.namespaces().unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
         std::fs::create_dir(volumes)?;
         assert!(repositories.snapshot_ids(&path)?.is_empty());
         Ok(())

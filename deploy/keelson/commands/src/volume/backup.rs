@@ -8,7 +8,7 @@ use keelson_api::volume_backup::{VolumeBackupSpec, VolumeBackupStatus};
 use keelson_api::volume_operation::NODE_ERROR;
 use keelson_api::volume_restore::BackupSource;
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
-use keelson_host::backups::repositories::Repositories;
+use keelson_host::backups::search_path::SearchPath;
 use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::cluster::volume_backups;
 use keelson_host::system::{block_on, output, report};
@@ -25,7 +25,7 @@ pub struct BackupArguments {
     /// The name of the backup's VolumeBackup, for `keelson volume restore --backup`.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Keep the backup until spec.keep of its VolumeBackup is set to false.
+    /// Keep the backup, and those of other claims at the same instant, until spec.keep of its VolumeBackup is set to false.
     #[arg(long)]
     keep: bool,
 }
@@ -174,19 +174,18 @@ fn remarks(cases: &[(bool, &str)]) -> String {
     text
 }
 
-fn list_claims(repositories: &Repositories, volumes: &[LocalVolume]) -> Result<()> {
+fn list_claims(repositories: &SearchPath, volumes: &[LocalVolume]) -> Result<()> {
     let paths = repositories.all()?;
     if paths.is_empty() {
         output::line("no volume has been backed up yet");
     } else if !report::is_json() {
         output::line(format_args!("{:<40} {:<8} REPOSITORY", "CLAIM", "STATE"));
     }
-    for path in paths {
+    for (path, url) in paths {
         let claim = format!("{}/{}", path.namespace, path.claim);
         let exists = volumes
             .iter()
             .any(|volume| volume.repository == path && volume.is_bound());
-        let url = repositories.url(&path);
         if report::is_json() {
             report::push("repositories", json!({"claim": claim, "exists": exists, "url": url}));
         } else {
@@ -197,7 +196,7 @@ fn list_claims(repositories: &Repositories, volumes: &[LocalVolume]) -> Result<(
     Ok(())
 }
 
-fn list_points(repositories: &Repositories, volumes: &[LocalVolume], claim: &ClaimName) -> Result<()> {
+fn list_points(repositories: &SearchPath, volumes: &[LocalVolume], claim: &ClaimName) -> Result<()> {
     let current = volumes
         .iter()
         .find(|volume| volume.claim() == *claim && volume.is_bound());
@@ -215,13 +214,14 @@ fn list_points(repositories: &Repositories, volumes: &[LocalVolume], claim: &Cla
     for point in points {
         let time = point.snapshot.time;
         let is_of_deleted_claim = current != Some(&point.repository);
+        let location = point.location_name.as_deref();
         let is_inconsistent = point.snapshot.origin().is_inconsistent;
         if report::is_json() {
             let entry = json!({
                 "id": point.snapshot.id,
                 "time": format!("{time:.0}"),
                 "bytes": point.volume.used_bytes,
-                "repository": repositories.url(&point.repository),
+                "repository": repositories.location_of(&point).url(&point.repository),
                 "isOfDeletedClaim": is_of_deleted_claim,
                 "isInconsistent": is_inconsistent,
                 "source": {"backup": BackupSource::from(point.stored())},
@@ -237,7 +237,11 @@ fn list_points(repositories: &Repositories, volumes: &[LocalVolume], claim: &Cla
             format::size(point.volume.used_bytes),
             remarks(&[
                 (is_of_deleted_claim, "of a deleted claim"),
-                (is_inconsistent, "inconsistent")
+                (is_inconsistent, "inconsistent"),
+                (
+                    location.is_some(),
+                    format!("in {}", location.unwrap_or_default()).as_str()
+                ),
             ])
         ));
     }

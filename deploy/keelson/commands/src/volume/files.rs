@@ -6,13 +6,13 @@ use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use keelson_host::backups::claims::ClaimName;
 use keelson_host::backups::repositories::{OpenRepository, Repositories};
+use keelson_host::backups::search_path::SearchPath;
 use keelson_host::cluster::api::ApiClient;
-use keelson_host::cluster::volume_backups;
 use keelson_host::system::{block_on, output};
 use serde::Deserialize;
-use volume_backup::{DATA_NAME, TRANSFER_STALL_LIMIT, process};
+use volume_backup::{DATA_NAME, RepositoryPath, Snapshot, TRANSFER_STALL_LIMIT, process};
 
-use super::format;
+use super::{format, objects};
 
 #[derive(clap::Args)]
 pub(super) struct FileArguments {
@@ -21,10 +21,10 @@ pub(super) struct FileArguments {
     /// The path within the volume.
     #[arg(default_value = "/")]
     path: String,
-    /// The ID of the backup, or its beginning [default: the newest].
+    /// The ID of the backup, its beginning, or the name of its VolumeBackup [default: the newest].
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
-    /// The BackupLocation that has the backup [default: the cluster's own location].
+    /// The BackupLocation that has the backup [default: the cluster's own and previous locations].
     #[arg(long, value_name = "NAME")]
     location: Option<String>,
 }
@@ -78,14 +78,21 @@ pub(super) fn cat(api: &ApiClient, arguments: &FileArguments) -> Result<()> {
     Ok(())
 }
 
-/// Also returns the backup's full ID.
+/// Also returns the backup's ID.
 fn open(api: &ApiClient, arguments: &FileArguments) -> Result<(OpenRepository, String)> {
     let claim = ClaimName::parse(&arguments.claim, &api.namespace)?;
-    let repositories = match &arguments.location {
-        Some(name) => Repositories::new(block_on(volume_backups::read_location(api, name))??),
-        None => Repositories::of_cluster(api)?,
-    };
-    let mut points = repositories.points_of(&claim, None)?;
+    if let Some(name) = arguments.backup.as_ref().filter(|_| arguments.location.is_none()) {
+        let mut listed = block_on(objects::list(api, &claim.namespace))??.into_iter();
+        if let Some(named) = listed.find(|it| it.name == *name && it.claim == claim.name) {
+            let backup = named.backup;
+            ensure!(Snapshot::is_id(&backup.id), "the VolumeBackup {name} has an invalid ID");
+            let path: RepositoryPath = backup.repository.parse().map_err(anyhow::Error::msg)?;
+            let location = Repositories::of_location(api, backup.location_name.as_deref())?;
+            return Ok((location.open(&path)?, backup.id));
+        }
+    }
+    let search_path = SearchPath::of_cluster(api, arguments.location.as_deref())?;
+    let mut points = search_path.points_of(&claim, None)?;
     if let Some(id) = &arguments.backup {
         points.retain(|point| point.snapshot.id.starts_with(id));
         ensure!(points.len() < 2, "several backups of {claim} begin with {id}");
@@ -93,7 +100,8 @@ fn open(api: &ApiClient, arguments: &FileArguments) -> Result<(OpenRepository, S
     let point = points
         .pop()
         .with_context(|| format!("{claim} has no such backup; see `keelson volume backups {claim}`"))?;
-    Ok((repositories.open(&point.repository)?, point.snapshot.id))
+    let repository = search_path.location_of(&point).open(&point.repository)?;
+    Ok((repository, point.snapshot.id))
 }
 
 fn snapshot_path(path: &str) -> Result<String> {

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use keelson_api::backup_location::BackupLocationSpec;
-use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec};
+use keelson_api::volume_backup::{IMPORTED, KEPT, StoredBackup, VolumeBackupSpec};
 use keelson_host::backups::claims::ClaimName;
-use keelson_host::backups::repositories::Repositories;
+use keelson_host::backups::search_path::SearchPath;
 use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::cluster::volume_backups;
 use keelson_host::system::block_on;
@@ -16,19 +16,21 @@ pub(super) struct ListedBackup {
     pub name: String,
     pub claim: String,
     pub is_kept: bool,
+    pub is_imported: bool,
     pub backup: StoredBackup,
 }
 
 impl ListedBackup {
     pub(super) fn is_of(&self, claim_uid: &str) -> bool {
         let repository = self.backup.repository.parse::<RepositoryPath>();
-        self.backup.location_name.is_none() && repository.is_ok_and(|it| it.uid == claim_uid)
+        // A cluster that was restored from another's backup has claims with the same UIDs.
+        !self.is_imported && repository.is_ok_and(|it| it.uid == claim_uid)
     }
 }
 
 /// `None` for a user who is not an administrator, and in a cluster that only reads the backups of others.
-pub(super) fn repositories(api: &ApiClient) -> Result<Option<Repositories>> {
-    match Repositories::of_cluster(api) {
+pub(super) fn repositories(api: &ApiClient) -> Result<Option<SearchPath>> {
+    match SearchPath::of_cluster(api, None) {
         Err(error) if status_code(&error) == Some(403) => Ok(None),
         Err(_) if block_on(has_only_locations(api))?? => Ok(None),
         repositories => repositories.map(Some),
@@ -47,7 +49,8 @@ pub(super) async fn list(api: &ApiClient, namespace: &str) -> Result<Vec<ListedB
         Some(ListedBackup {
             name: object.metadata.name?,
             claim: object.spec.claim_name,
-            is_kept: object.status.summary.conditions.is_true("Kept"),
+            is_kept: object.status.summary.conditions.is_true(KEPT),
+            is_imported: object.status.summary.conditions.is_true(IMPORTED),
             backup: object.status.backup?,
         })
     }));

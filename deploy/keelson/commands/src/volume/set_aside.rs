@@ -89,6 +89,15 @@ pub(super) async fn of_namespace(api: &ApiClient, namespace: &str) -> Result<Vec
     Ok(listed)
 }
 
+/// Whether a restore of the claim may delete data that earlier ones have replaced. True if that is unknown.
+pub(super) async fn has_replaced_data(api: &ApiClient, claim: &ClaimName) -> bool {
+    let Ok(listed) = of_namespace(api, &claim.namespace).await else {
+        return true;
+    };
+    let is_replaced = |it: &Listed| it.claim.as_ref() == Some(claim) && it.data.expiration_time.is_some();
+    listed.iter().any(is_replaced)
+}
+
 /// Whatever the user may see.
 async fn all(api: &ApiClient) -> Result<Vec<Listed>> {
     let mut listed = match of_namespace(api, "").await {

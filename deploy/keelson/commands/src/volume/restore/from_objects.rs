@@ -8,13 +8,14 @@ use keelson_host::backups::claims::ClaimName;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::system::{block_on, output};
 use volume_backup::Snapshot;
+use volume_planning::instant::common_instant;
 use volume_planning::restore::TERMINATION_TIME;
 
 use super::plan::{MAX_CLOCK_SKEW, describe_backup, describe_deletion, describe_keeping};
 use super::{RestoreArguments, execute, group};
-use crate::volume::format;
 use crate::volume::objects::{self, ListedBackup};
 use crate::volume::operation::TTL_SECONDS;
+use crate::volume::{format, set_aside};
 
 struct Restore {
     target: ClaimName,
@@ -73,6 +74,13 @@ async fn plan(api: &ApiClient, arguments: &RestoreArguments, claims: &[ClaimName
         .any(|pair| group_of(pair[0]).is_none() || group_of(pair[0]) != group_of(pair[1]))
     {
         group::warn_of_different_instants();
+    }
+    if choice.backup.is_none() {
+        for ((claim, source), chosen) in claims.iter().zip(sources.chunks(1)).zip(&chosen) {
+            for newest in choose(&listed, source, choice)? {
+                group::print_if_passed_over(claim, chosen.backup.time.0, newest.backup.time.0);
+            }
+        }
     }
     let mut restores = Vec::new();
     for ((claim, (_, uid)), source) in claims.iter().zip(sources).zip(chosen) {
@@ -136,7 +144,7 @@ fn choose<'a>(
             .iter()
             .map(|list| Vec::from_iter(list.iter().map(|it| it.backup.clone()))),
     );
-    if let Some(indexes) = group::common_instant(&backups, id).filter(|_| claims.len() > 1) {
+    if let Some(indexes) = common_instant(&backups, id).filter(|_| claims.len() > 1) {
         return Ok(candidates
             .iter()
             .zip(indexes)
@@ -174,7 +182,7 @@ impl Restore {
                 backup.repository
             ));
         }
-        lines.push(describe_keeping());
+        lines.push(describe_keeping(set_aside::has_replaced_data(api, &self.target).await));
         lines.extend(node.map(|node| {
             format!("if that data is not on {node}, leaves it on its node; if that node is not Ready, make sure that it is powered off")
         }));
@@ -217,6 +225,7 @@ mod tests {
             name: format!("{claim}-{second}"),
             claim: claim.into(),
             is_kept: false,
+            is_imported: false,
             backup: StoredBackup {
                 repository: format!("shop/{claim}/{uid}"),
                 id: format!("{claim}{second}000000ff"),
@@ -224,6 +233,22 @@ mod tests {
                 group: group.map(|id| BackupGroup { id: id.into(), size: 2 }),
                 ..StoredBackup::default()
             },
+        }
+    }
+
+    #[test]
+    fn previous_location_counts_unless_the_backup_is_imported() {
+        let choice = Choice {
+            backup: None,
+            before: None,
+            now: time(9),
+        };
+        for is_imported in [false, true] {
+            let mut listed = [backup("a", "own", 1, None)];
+            listed[0].backup.location_name = Some("previous".into());
+            listed[0].is_imported = is_imported;
+            let chosen = choose(&listed, &[("a", Some("own".to_owned()))], choice);
+            assert_eq!(chosen.is_err(), is_imported);
         }
     }
 

@@ -18,15 +18,17 @@ use jiff::Timestamp;
 use keelson_api::names::VOLUME_CREATED_CONDITION;
 use keelson_host::backups::claims::{ClaimName, LocalVolume, VOLUMES};
 use keelson_host::backups::repositories::{Repositories, RestorePoint};
+use keelson_host::backups::search_path::SearchPath;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::system::{block_on, output};
 use local_volumes::backup::BackupStatus;
 use local_volumes::restore::ExistingData;
 use volume_backup::{RepositoryPath, Snapshot};
+use volume_planning::instant::{common_instant, newest_instants};
 use volume_planning::placement::{Placement, Preferences};
 use volume_planning::restore::{check_class, check_fits};
 
-use super::{moves, objects};
+use super::{moves, objects, set_aside};
 use plan::{PointChoice, Restore, Target};
 
 #[derive(clap::Args)]
@@ -154,8 +156,9 @@ pub(super) fn run(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
     let backups = Vec::from_iter(restores.iter().map(|restore| restore.point.stored()));
     for (restore, backup) in restores.iter().zip(&backups) {
         let pods = block_on(restore.claim().pods(api))??;
+        let has_replaced_data = block_on(set_aside::has_replaced_data(api, &restore.claim()))?;
         let placement = planner.placement.borrow();
-        output::line(restore.describe(&pods, &placement, Timestamp::now()));
+        output::line(restore.describe(&pods, &placement, has_replaced_data, Timestamp::now()));
         group::print_caveats(backup, &backups);
         if let Err(error) = placement.check_pods(&key(&restore.claim())) {
             output::line(format_args!(
@@ -187,7 +190,7 @@ pub(super) fn run(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
 struct Planner<'a> {
     api: &'a ApiClient,
     arguments: &'a RestoreArguments,
-    repositories: Repositories,
+    repositories: SearchPath,
     placement: RefCell<Placement>,
     /// The claims that are restored together.
     group: Vec<ObjectKey>,
@@ -267,16 +270,19 @@ impl Planner<'_> {
                 .find_map(|points| plan::choose_point(points, None, choice, now));
             id = Some(named.context(group::NO_COMMON_BACKUP)?.snapshot.id.as_str());
         }
-        let Some(indexes) = group::common_instant(&candidates, id) else {
+        let Some(indexes) = common_instant(&candidates, id) else {
             ensure!(!has_id, group::NO_COMMON_BACKUP);
             group::warn_of_different_instants();
             return Ok(Vec::new());
         };
-        Ok(candidates
-            .iter()
-            .zip(indexes)
-            .map(|(backups, index)| backups[index].id.clone())
-            .collect())
+        let mut ids = Vec::new();
+        for ((claim, backups), index) in claims.iter().zip(&candidates).zip(indexes) {
+            if let Some(newest) = backups.last().filter(|_| !has_id) {
+                group::print_if_passed_over(claim, backups[index].time.0, newest.time.0);
+            }
+            ids.push(backups[index].id.clone());
+        }
+        Ok(ids)
     }
 
     fn plan_claim(&self, source: &ClaimName, points: &[RestorePoint], choice: PointChoice<'_>) -> Result<Restore> {
@@ -307,19 +313,29 @@ impl Planner<'_> {
                 "no volume is on a node named {node}; see `keelson volume list`"
             );
         }
-        let mut restores = Vec::new();
+        let mut lost = Vec::new();
         let mut failures = 0;
         for volume in self.volumes.iter().filter(|volume| volume.is_bound()) {
             if only_node.as_ref().is_some_and(|node| *node != volume.node) {
                 continue;
             }
             match self.plan_if_lost(volume) {
-                Ok(restore) => restores.extend(restore),
+                Ok(planned) => lost.extend(planned),
                 Err(error) => {
                     output::line(format_args!("{}: cannot be restored: {error:#}", volume.claim()));
                     failures += 1;
                 }
             }
+        }
+        let stored = |points: &[RestorePoint]| Vec::from_iter(points.iter().map(RestorePoint::stored));
+        let candidates = Vec::from_iter(lost.iter().map(|(_, points)| stored(points)));
+        let mut restores = Vec::new();
+        for ((mut restore, mut points), index) in lost.into_iter().zip(newest_instants(&candidates)) {
+            if let Some(point) = index.map(|index| points.swap_remove(index)) {
+                group::print_if_passed_over(&restore.claim(), point.snapshot.time, restore.point.snapshot.time);
+                restore.point = point;
+            }
+            restores.push(restore);
         }
         Ok((restores, failures))
     }
@@ -334,7 +350,7 @@ impl Planner<'_> {
                 ));
             }
         };
-        let mut claims = Vec::from_iter(paths.into_iter().map(|path| ClaimName {
+        let mut claims = Vec::from_iter(paths.into_iter().map(|(path, _)| ClaimName {
             namespace: path.namespace,
             name: path.claim,
         }));
@@ -346,7 +362,8 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_if_lost(&self, volume: &LocalVolume) -> Result<Option<Restore>> {
+    /// With the newest backup. Also returns all that it can use, oldest first.
+    fn plan_if_lost(&self, volume: &LocalVolume) -> Result<Option<(Restore, Vec<RestorePoint>)>> {
         let pending = volume.pending_restore();
         let is_node_ready = self.placement.borrow().is_ready(&volume.node);
         if !plan::is_lost(volume, pending.as_ref(), is_node_ready) {
@@ -364,14 +381,19 @@ impl Planner<'_> {
             .as_ref()
             .filter(|request| request.set_aside.is_none())
             .filter(|request| !matches!(request.existing_data, ExistingData::DeleteIfUnchangedSince(_)));
-        let (points, own, choice) = match interrupted {
+        let (mut points, own, choice) = match interrupted {
             Some(request) if self.arguments.before.is_none() => {
-                let repository = request.repository.parse().map_err(anyhow::Error::msg)?;
-                (
-                    self.repositories.points_in(&repository)?,
-                    None,
-                    PointChoice::Id(&request.snapshot),
-                )
+                let repository: RepositoryPath = request.repository.parse().map_err(anyhow::Error::msg)?;
+                let source = ClaimName {
+                    namespace: repository.namespace.clone(),
+                    name: repository.claim.clone(),
+                };
+                let points = match request.location.as_deref() {
+                    Some(name) => Repositories::of_location(self.api, Some(name))?.points_in(&repository)?,
+                    // The cluster's own location may have changed since the request.
+                    None => self.repositories.points_of(&source, Some(&repository))?,
+                };
+                (points, None, PointChoice::Id(&request.snapshot))
             }
             _ => {
                 let own = Some(&volume.repository);
@@ -385,7 +407,9 @@ impl Planner<'_> {
         }
         let point = plan::choose_point(&points, own, choice, Timestamp::now())
             .context("it has no backup, or none that is old enough")?;
-        self.in_place(volume, point).map(Some)
+        let restore = self.in_place(volume, point)?;
+        points.retain(|point| plan::is_match(point, own, choice, Timestamp::now()));
+        Ok(Some((restore, points)))
     }
 
     fn was_used(&self, volume: &LocalVolume) -> Result<bool> {

@@ -170,7 +170,13 @@ impl Restore {
         }
     }
 
-    pub(super) fn describe(&self, pods: &[Pod], placement: &Placement, now: Timestamp) -> String {
+    pub(super) fn describe(
+        &self,
+        pods: &[Pod],
+        placement: &Placement,
+        has_replaced_data: bool,
+        now: Timestamp,
+    ) -> String {
         let node = &self.node;
         let heading = describe_backup(&self.claim(), &self.point.stored(), now);
         let mut lines = vec![format!("{heading} on {node}")];
@@ -187,7 +193,7 @@ impl Restore {
                         self.point.repository
                     ));
                 }
-                lines.extend(describe_old_data(volume, node, placement));
+                lines.extend(describe_old_data(volume, node, placement, has_replaced_data));
                 let existing_data = existing_data(&volume.object, node, now);
                 let deleted = pods.iter().filter(|pod| must_delete(pod, node, existing_data));
                 lines.extend(deleted.map(describe_deletion));
@@ -207,11 +213,14 @@ pub(super) fn describe_backup(claim: &ClaimName, backup: &StoredBackup, now: Tim
     )
 }
 
-pub(super) fn describe_keeping() -> String {
-    format!(
-        "replaces the volume's present data, and keeps it for {} days for --undo\n  deletes the data that earlier restores have replaced on that node, except the oldest and the latest",
-        KEEP_FOR.as_hours() / 24
-    )
+pub(super) fn describe_keeping(has_replaced_data: bool) -> String {
+    let days = KEEP_FOR.as_hours() / 24;
+    let mut text = format!("replaces the volume's present data, and keeps it for {days} days for --undo");
+    if has_replaced_data {
+        text +=
+            "\n  deletes the data that earlier restores have replaced on that node, except the oldest and the latest";
+    }
+    text
 }
 
 pub(super) fn describe_deletion(pod: &Pod) -> String {
@@ -222,7 +231,12 @@ pub(super) fn describe_deletion(pod: &Pod) -> String {
     }
 }
 
-fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placement) -> Vec<String> {
+fn describe_old_data(
+    volume: &LocalVolume,
+    target_node: &str,
+    placement: &Placement,
+    has_replaced_data: bool,
+) -> Vec<String> {
     let old_node = &volume.node;
     let local = volume.object.spec.as_ref().and_then(|spec| spec.local.as_ref());
     let path = format::untrusted(local.map_or("", |local| &local.path));
@@ -234,7 +248,7 @@ fn describe_old_data(volume: &LocalVolume, target_node: &str, placement: &Placem
         ));
     } else if !is_relocation(&volume.object, target_node) {
         lines.push(if placement.keeps_replaced_data(target_node) {
-            describe_keeping()
+            describe_keeping(has_replaced_data)
         } else {
             format!(
                 "deletes the volume's present data, including everything written since that backup, because the kubelet of {target_node} is too old to keep it"
@@ -279,6 +293,7 @@ mod tests {
 
     fn point(id: &str, uid: &str, time: i64) -> RestorePoint {
         RestorePoint {
+            location_name: None,
             repository: repository(uid),
             snapshot: Snapshot {
                 id: id.repeat(64),

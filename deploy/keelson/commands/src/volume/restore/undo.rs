@@ -86,7 +86,8 @@ async fn plan(
             chosen.node
         ));
     } else {
-        lines.push(describe_keeping());
+        let is_other = |it: &Listed| it.name != chosen.name && it.data.expiration_time.is_some();
+        lines.push(describe_keeping(listed.iter().any(is_other)));
     }
     lines.extend(claim.pods(api).await?.iter().map(describe_deletion));
     let group = last.and_then(|last| last.spec.group.as_ref());
