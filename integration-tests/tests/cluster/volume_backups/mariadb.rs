@@ -10,6 +10,7 @@ use serde_json::json;
 use super::Fixture;
 use super::s3::{self, OWNER, READER, S3Server, SECRET_KEY, URL};
 use super::user::User;
+use crate::has;
 
 /// Without accounts, the server needs no system tables, and so no installation.
 const DATABASE: &str = "apiVersion: v1
@@ -78,7 +79,7 @@ fn application_returns_after_its_namespace_is_deleted_and_in_another_cluster() {
         admin.kubectl.run("get pv -o name").is_empty()
     });
     admin.keelson("namespace backups shop");
-    admin.keelson("namespace restore shop --yes");
+    has(&admin.keelson("namespace restore shop --yes"), &["BackupImport"]);
     let restored = consistent_transfers(&admin);
     assert!(
         (before..after).contains(&restored),
@@ -86,6 +87,14 @@ fn application_returns_after_its_namespace_is_deleted_and_in_another_cluster() {
     );
     sql(&admin, &format!("USE shop; {TRANSFER}"));
     assert_eq!(consistent_transfers(&admin), restored + 1);
+
+    eprintln!("--- the restored claims have data to return to, also before their first backup");
+    let uid = admin.kubectl.run("get namespace shop -o jsonpath={.metadata.uid}");
+    eventually("the new namespace's objects are backed up", || {
+        admin.keelson("namespace backups shop").contains(&uid)
+    });
+    let trial = admin.keelson("namespace restore shop --as again --dry-run");
+    has(&trial, &["data-db-0: backup", "binlog-db-0: backup"]);
 
     // One cluster at a time, which also shows that the second needs nothing from the first.
     let key = fs::read_to_string(production.dir().join("volume-backups.key")).expect("the key");

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use integration_tests::{eventually, poll};
 use jiff::tz::{Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
@@ -100,13 +101,17 @@ fn backup_is_kept_read_and_restored_as_new_claims() {
     editor.wait_for_condition("volumebackup/first", "Kept=True");
     let companion = companion["metadata"]["name"].as_str().expect("a name");
     has(&editor.keelson("volume backups"), &["first  (kept)", companion]);
-    let marks = fixture.backups.path().join("kept").join(fixture.repository_of(DEBITS));
-    let mark_count = || fs::read_dir(&marks).map_or(0, Iterator::count);
-    assert_eq!(mark_count(), 1);
+    let mark_counts = || {
+        [DEBITS, CREDITS].map(|claim| {
+            let marks = fixture.backups.path().join("kept").join(fixture.repository_of(claim));
+            fs::read_dir(marks).map_or(0, Iterator::count)
+        })
+    };
+    assert_eq!(mark_counts(), [1, 1]);
 
     eprintln!("--- an administrator looks into it");
     has(&fixture.volume(&format!("files {DEBITS}")), &["/log", "/note"]);
-    assert_eq!(fixture.volume(&format!("cat {DEBITS} note")), "first\n");
+    assert_eq!(fixture.volume(&format!("cat {DEBITS} note --backup first")), "first\n");
     fixture.assert_fails(&format!("files {DEBITS} absent"), "has no absent");
     editor.assert_fails(&format!("volume cat {DEBITS} note"), "forbidden");
 
@@ -127,7 +132,50 @@ fn backup_is_kept_read_and_restored_as_new_claims() {
     eprintln!("--- the backup is released");
     set_keep(false);
     editor.wait_for_condition("volumebackup/first", "Kept=False");
-    assert_eq!(mark_count(), 0);
+    assert_eq!(mark_counts(), [0, 0]);
+
+    backups_outlast_a_change_of_folder(fixture, editor);
+}
+
+fn backups_outlast_a_change_of_folder(fixture: &Fixture, editor: &User) {
+    eprintln!("--- the backup folder changes");
+    let trial = || {
+        let output = fixture
+            .admin
+            .try_keelson("namespace restore shop --as trial --dry-run")?;
+        output
+            .contains(&format!("{DEBITS}: backup"))
+            .then_some(())
+            .ok_or(output)
+    };
+    poll("the objects are backed up", trial);
+    let ids = fixture.backup_ids(DEBITS);
+    let volumes = fixture.backups.path().join("new/volumes");
+    fs::create_dir_all(&volumes).expect("create the new folder");
+    let secret = "secret keelson-volume-backups -n kube-system";
+    let encoded = fixture.kubectl(&format!("get {secret} -o jsonpath={{.data.settings}}"));
+    let decoded = BASE64_STANDARD.decode(encoded.trim()).expect("base64");
+    let mut settings: Value = serde_json::from_slice(&decoded).expect("JSON");
+    settings["destination"] = json!({"directory": volumes});
+    let patch = json!({"stringData": {"settings": settings.to_string()}});
+    let patch_file = fixture.backups.path().join("patch.json");
+    fs::write(&patch_file, patch.to_string()).expect("write the patch");
+    fixture.kubectl(&format!(
+        "patch {secret} --type=merge --patch-file {}",
+        patch_file.display()
+    ));
+    editor.wait_for_backup("the backup is in the previous location", |backup| {
+        backup["metadata"]["name"] == "first" && backup["status"]["backup"]["locationName"].is_string()
+    });
+
+    eprintln!("--- the earlier backups are found without naming their location");
+    assert!(fixture.backup_ids(DEBITS).starts_with(&ids));
+    for user in [&fixture.admin, editor] {
+        user.keelson(&format!("volume restore {DEBITS} {CREDITS} --dry-run"));
+    }
+    poll("the namespace can be restored", trial);
+    editor.keelson(&format!("volume restore {DEBITS} --backup first --as earlier"));
+    assert_eq!(shell(&fixture.path_of("earlier"), "cat note"), "first\n");
 }
 
 #[test]
