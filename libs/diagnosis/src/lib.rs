@@ -171,7 +171,7 @@ pub async fn diagnose(source: &dyn Source, scope: &Scope<'_>, now: Timestamp) ->
         volumes::usage::fill(&reader, &ready_nodes, &mut volumes).await;
     }
     if scope.checks.contains(&Check::CustomResources) {
-        custom::check(&reader, &mut findings).await;
+        custom::check(&reader, scope, &mut findings).await;
     }
     if scope.checks.contains(&Check::ControlPlane) && scope.namespace.is_empty() {
         control_plane::check(&reader, now, &mut findings).await;

@@ -1,5 +1,6 @@
 //! States that are hard to hold still in a real cluster. The console's browser tests make the common faults for real.
 
+mod custom;
 mod limits;
 mod volumes;
 
