@@ -1,9 +1,11 @@
 //! Keeps the VolumeBackups, VolumeRestores and SetAsideVolumes of a tenant within its namespace, whatever its roles there allow.
+//! Such roles can also cover the Namespace itself, whose annotation says which earlier namespaces' data it may get.
 //!
 //! An administrator is whoever can get the key of all repositories, and so can read every backup anyway.
 
 use api::Error;
 use async_trait::async_trait;
+use keelson_api::names::RESTORED_FROM_ANNOTATION;
 use registry::admission::AdmissionRequest;
 use serde_json::Value;
 use store::ReadAt;
@@ -15,6 +17,7 @@ use super::{AdmissionPlugin, PluginContext, forbidden, writes};
 const SECRET: &str = "keelson-volume-backups";
 /// They write the objects of the backups that they find in the backup location.
 const AGENTS: &str = "keelson:control-plane-agents";
+const NAMESPACES: &str = "namespaces";
 const BACKUPS: &str = "volumebackups";
 const RESTORES: &str = "volumerestores";
 const SET_ASIDE: &str = "setasidevolumes";
@@ -39,10 +42,21 @@ impl Write<'_> {
         !matches!(value, Value::Null | Value::Bool(false)) && self.old.is_none_or(|old| old["spec"][field] != *value)
     }
 
+    /// Removing the annotation grants nothing.
+    fn sets_predecessors(&self) -> bool {
+        let value = &self.object["metadata"]["annotations"][RESTORED_FROM_ANNOTATION];
+        let old = self
+            .old
+            .map(|old| &old["metadata"]["annotations"][RESTORED_FROM_ANNOTATION]);
+        !value.is_null() && old != Some(value)
+    }
+
     /// What only an administrator may write, and what a tenant can do instead.
     fn restricted_field(&self) -> Option<(&'static str, &'static str)> {
         let names_repository = self.sets("source") && !self.object["spec"]["source"]["backup"].is_null();
         match self.resource {
+            NAMESPACES if self.sets_predecessors() => Some((RESTORED_FROM_ANNOTATION, "leave that annotation out")),
+            NAMESPACES => None,
             // A restore trusts it.
             _ if !self.subresource.is_empty() => Some(("status", "leave it to the controllers")),
             SET_ASIDE if self.old.is_none() => Some(("creating it", "leave that to the controllers")),
@@ -56,7 +70,7 @@ impl Write<'_> {
     }
 
     fn is_counted(&self) -> bool {
-        self.old.is_none() || self.sets("keep")
+        self.resource != NAMESPACES && (self.old.is_none() || self.sets("keep"))
     }
 
     /// `others` are the namespace's objects of the kind.
@@ -85,8 +99,10 @@ impl AdmissionPlugin for VolumeBackupAccess {
     fn applies(&self, request: &AdmissionRequest<'_>) -> bool {
         let attributes = request.attributes;
         writes(request)
-            && attributes.group == keelson_api::GROUP
-            && matches!(&*attributes.resource, BACKUPS | RESTORES | SET_ASIDE)
+            && matches!(
+                (&*attributes.group, &*attributes.resource),
+                (keelson_api::GROUP, BACKUPS | RESTORES | SET_ASIDE) | ("", NAMESPACES)
+            )
     }
 
     async fn validate(&self, cx: &PluginContext, request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Error> {
@@ -175,6 +191,31 @@ mod tests {
                 expected,
                 "{spec}"
             );
+        }
+    }
+
+    #[test]
+    fn tenant_cannot_name_the_predecessors_of_its_namespace() {
+        let plain = json!({"metadata": {}});
+        let [own, forged] =
+            ["a", "a,b"].map(|uids| json!({"metadata": {"annotations": {RESTORED_FROM_ANNOTATION: uids}}}));
+        for (subresource, object, old, is_restricted) in [
+            ("", &plain, None, false),
+            ("", &forged, None, true),
+            ("", &forged, Some(&plain), true),
+            ("", &forged, Some(&own), true),
+            ("finalize", &forged, Some(&own), true),
+            ("status", &own, Some(&own), false),
+            ("", &plain, Some(&own), false),
+        ] {
+            let write = Write {
+                resource: NAMESPACES,
+                subresource,
+                object,
+                old,
+            };
+            assert_eq!(write.restricted_field().is_some(), is_restricted, "{object} {old:?}");
+            assert!(!write.is_counted());
         }
     }
 

@@ -87,6 +87,9 @@ pub const LOCAL_PROVISIONER: &str = "keelson.dev/node-folder";
 pub const VOLUME_NODE_LABEL: &str = "keelson.dev/node";
 /// Label on a PersistentVolume: the namespace that requested the copy.
 pub const VOLUME_NAMESPACE_LABEL: &str = "keelson.dev/namespace";
+/// Annotation on a Namespace: the UIDs of the last namespaces that were restored into it, with commas between them. A
+/// claim without a backup of its own can get one of theirs, so only an administrator can set it.
+pub const RESTORED_FROM_ANNOTATION: &str = "keelson.dev/restored-from";
 /// Annotation on a Node or a PersistentVolume: the kubelet records in the claim that it has created the volume.
 ///
 /// The provisioner copies it from the Node to new volumes. On those, a missing record proves that they were never used.

@@ -11,6 +11,7 @@ use api::meta::{ObjectMeta, OwnerReference};
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::backup_import::BackupImportSpec;
 use keelson_api::backup_location::READY;
+use keelson_api::names::RESTORED_FROM_ANNOTATION;
 use keelson_api::namespace_backup::{MAX_CLAIMS, StoredObjects};
 use keelson_api::namespace_restore::{MAX_WARNINGS, NamespaceRestoreSpec, NamespaceRestoreStatus, OBJECTS_RESTORED};
 use keelson_host::backups::catalog_report::IMPORTING;
@@ -33,9 +34,6 @@ use crate::backup_catalog::{BY_NAMESPACE, message};
 /// Annotation on a Namespace: the last NamespaceRestores into it, as `NAME=UID` with commas between them. One that is
 /// created again under its name, as from Git, is refused.
 const RESTORES_ANNOTATION: &str = "keelson.dev/namespace-restores";
-/// Annotation on a Namespace: the UIDs of the last namespaces that were restored into it, with commas between them. A
-/// claim without a backup of its own can get one of theirs.
-const RESTORED_FROM_ANNOTATION: &str = "keelson.dev/restored-from";
 const MAX_REMEMBERED: usize = 20;
 /// The catalog lists an import's source every five minutes.
 const IMPORT_TIME: SignedDuration = SignedDuration::from_mins(15);
