@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use keelson_api::volume_backup::StoredBackup;
+
+const MAX_SETBACK: SignedDuration = SignedDuration::from_hours(24);
 
 fn group_id(backup: &StoredBackup) -> Option<&str> {
     backup.group.as_ref().map(|group| group.id.as_str())
@@ -25,7 +27,7 @@ pub fn common_instant(candidates: &[Vec<StoredBackup>], id: Option<&str>) -> Opt
 
 /// For claims of any number of pods, the index of each one's backup: the [`common_instant`] of those that belong
 /// together, or else the newest. A claim belongs to those with which its newest backup was taken, or if their uploads
-/// have all failed, to those of the one before.
+/// have all failed, to those of the one before. An instant that is outdated for one of them does not count.
 pub fn newest_instants(candidates: &[Vec<StoredBackup>]) -> Vec<Option<usize>> {
     let mut members = BTreeMap::<&str, BTreeSet<usize>>::new();
     for (claim, backups) in candidates.iter().enumerate() {
@@ -48,11 +50,25 @@ pub fn newest_instants(candidates: &[Vec<StoredBackup>]) -> Vec<Option<usize>> {
     let mut chosen = Vec::from_iter(candidates.iter().map(|backups| backups.len().checked_sub(1)));
     for set in sets {
         let of_set = Vec::from_iter(set.iter().map(|claim| candidates[*claim].clone()));
-        for (claim, index) in set.into_iter().zip(common_instant(&of_set, None).unwrap_or_default()) {
+        let indexes = common_instant(&of_set, None).unwrap_or_default();
+        if of_set
+            .iter()
+            .zip(&indexes)
+            .any(|(backups, index)| is_outdated(&backups[*index..]))
+        {
+            continue;
+        }
+        for (claim, index) in set.into_iter().zip(indexes) {
             chosen[claim] = Some(index);
         }
     }
     chosen
+}
+
+/// Whether the first backup is too far behind the others. A claim that has been excluded from the backups must not
+/// take the rest of its pod back to that day.
+fn is_outdated(backups: &[StoredBackup]) -> bool {
+    matches!(backups, [first, _, .., last] if last.time.0.duration_since(first.time.0) > MAX_SETBACK)
 }
 
 /// What to tell the operator if a claim does not get its newest backup.
@@ -98,6 +114,18 @@ mod tests {
                 expected,
                 "{a} {b}"
             );
+        }
+    }
+
+    #[test]
+    fn claim_without_recent_backups_does_not_hold_the_others_back() {
+        for (groups, interval_hours, expected) in [("1-", 168, 0), ("1---", 8, 0), ("1---", 9, 3), ("1--", 24, 2)] {
+            let mut data = backups("a", groups);
+            for (backup, count) in data.iter_mut().zip(0_i64..) {
+                backup.time = Timestamp::from_second(count * interval_hours * 3600).unwrap().into();
+            }
+            let chosen = newest_instants(&[data, backups("b", "1")]);
+            assert_eq!(chosen, [Some(expected), Some(0)], "{groups} {interval_hours}");
         }
     }
 
