@@ -108,7 +108,8 @@ async fn plan(api: &ApiClient, arguments: &RestoreArguments, claims: &[ClaimName
 }
 
 /// One backup for each claim, given by its name and UID. The backups of another claim with that name count only if there
-/// is none now, or if the user selects a backup or a time.
+/// is none now, or if the user selects a backup or a time. Imported ones can be another application's, so they count only
+/// if the namespace has none of its own, or if the user selects one.
 fn choose<'a>(
     listed: &'a [ListedBackup],
     claims: &[(&str, Option<String>)],
@@ -121,7 +122,11 @@ fn choose<'a>(
             let is_own = choice.before.is_some() || uid.as_deref().is_none_or(|uid| it.is_of(uid));
             it.claim == *name && (choice.backup.is_some() || (is_own && it.backup.time.0 <= limit))
         };
-        candidates.push(listed.iter().filter(is_candidate).collect());
+        let mut list = Vec::from_iter(listed.iter().filter(is_candidate));
+        if choice.backup.is_none() && list.iter().any(|it| !it.is_imported) {
+            list.retain(|it| !it.is_imported);
+        }
+        candidates.push(list);
     }
     let mut id = None;
     if let Some(text) = choice.backup {
@@ -249,6 +254,27 @@ mod tests {
             listed[0].is_imported = is_imported;
             let chosen = choose(&listed, &[("a", Some("own".to_owned()))], choice);
             assert_eq!(chosen.is_err(), is_imported);
+        }
+    }
+
+    #[test]
+    fn own_backup_comes_before_a_newer_imported_one() {
+        let mut listed = [1, 2, 3].map(|second| backup("a", "prod", second, None));
+        listed.iter_mut().for_each(|it| it.is_imported = true);
+        listed[1] = backup("a", "own", 2, None);
+        for (uid, backup, before, expected) in [
+            (None, None, None, "a-2"),
+            (Some("own"), None, Some(5), "a-2"),
+            (Some("own"), None, Some(1), "a-1"),
+            (Some("own"), Some("a-3"), None, "a-3"),
+        ] {
+            let choice = Choice {
+                backup,
+                before: before.map(time),
+                now: time(9),
+            };
+            let chosen = choose(&listed, &[("a", uid.map(String::from))], choice).unwrap();
+            assert_eq!(chosen[0].name, expected);
         }
     }
 
