@@ -21,6 +21,8 @@ pub(super) struct SavedClaim {
     pub claim: PersistentVolumeClaim,
     /// Its own and then the others, each oldest first.
     pub backups: Vec<Found>,
+    /// It has a repository that the key of its location does not open.
+    pub has_foreign_repository: bool,
 }
 
 impl SavedClaim {
@@ -86,7 +88,7 @@ impl Request<'_> {
     fn candidates<'a>(&self, claim: &'a SavedClaim) -> Vec<&'a Found> {
         let is_trusted = |uid: &str| uid == self.namespace_uid || self.predecessors.contains(&uid);
         let mut list = Vec::from_iter(claim.backups.iter().filter(|it| it.backup.time.0 <= self.before));
-        if list.iter().any(|it| it.is_own) {
+        if claim.has_foreign_repository || list.iter().any(|it| it.is_own) {
             list.retain(|it| it.is_own);
         } else {
             list.retain(|it| it.namespace_uid.as_deref().is_some_and(is_trusted) && claim.is_like(&it.backup));
@@ -100,6 +102,11 @@ impl Request<'_> {
         let before = self.before;
         let problem = format!("PersistentVolumeClaim {name} has no backup until {before:.0}");
         let otherwise = "to restore without its data, create that claim in the target namespace first";
+        if claim.has_foreign_repository && !claim.backups.iter().any(|it| it.is_own) {
+            return Err(format!(
+                "no key opens the repository of PersistentVolumeClaim {name}; restore from a BackupLocation with its key; {otherwise}"
+            ));
+        }
         let mut earlier = claim.backups.iter().filter(|it| it.backup.time.0 <= before);
         if let Some(found) = earlier.rfind(|it| claim.is_like(&it.backup)) {
             return Err(format!(
@@ -200,6 +207,7 @@ mod tests {
         SavedClaim {
             claim: PersistentVolumeClaim::from_value(claim).unwrap(),
             backups,
+            has_foreign_repository: false,
         }
     }
 
@@ -283,6 +291,18 @@ mod tests {
             };
             assert_eq!(result, outcome, "{backups:?}");
             assert!(message.contains(text), "{message}");
+        }
+    }
+
+    #[test]
+    fn repository_with_another_key_is_not_taken_for_absent() {
+        // After a change of the key, a previous location opens the same repository.
+        for (owner, is_restored) in [(None, false), (Some("same"), false), (Some("own"), true)] {
+            let mut claim = saved("local", Vec::from_iter(owner.map(|owner| found(1, owner))));
+            claim.has_foreign_repository = true;
+            let outcome = request(5, &[]).choose(&[claim]);
+            assert_eq!(outcome.is_ok(), is_restored, "{owner:?}");
+            assert_eq!(format!("{outcome:?}").contains("no key opens"), !is_restored);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Carries out a NamespaceRestore: chooses the backups, claims the namespace, imports the volumes' backups, creates the
 //! objects, and waits for the data. Each choice is in the status before anything depends on it.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
@@ -22,6 +23,7 @@ use keelson_host::backups::search_path::{SearchPath, oldest_first};
 use keelson_host::system::block_on;
 use keelson_host::system::output::single_line;
 use serde_json::{Value, json};
+use volume_backup::ResticError;
 
 use super::choose::{Found, Request, SavedClaim};
 use super::create::Pass;
@@ -215,18 +217,28 @@ impl Step<'_, NamespaceRestoreSpec> {
         claims.retain(|claim| existing.iter().all(|other| other.name() != claim.name()));
         let mut saved = Vec::new();
         for claim in claims {
-            let mut backups = self.backups_of(search_path, &claim, true)?;
+            let (mut backups, has_foreign_repository) = self.backups_of(search_path, &claim, true)?;
             // Each repository costs a run of restic.
             if backups.iter().all(|found| found.backup.time.0 > before) {
-                backups.extend(self.backups_of(search_path, &claim, false)?);
+                backups.extend(self.backups_of(search_path, &claim, false)?.0);
             }
-            saved.push(SavedClaim { claim, backups });
+            saved.push(SavedClaim {
+                claim,
+                backups,
+                has_foreign_repository,
+            });
         }
         Ok(saved)
     }
 
-    /// The claim's own, or else those of the other claims with its name.
-    fn backups_of(&self, search_path: &SearchPath, claim: &PersistentVolumeClaim, is_own: bool) -> Result<Vec<Found>> {
+    /// The claim's own, or else those of the other claims with its name. Also returns whether a repository has another key.
+    fn backups_of(
+        &self,
+        search_path: &SearchPath,
+        claim: &PersistentVolumeClaim,
+        is_own: bool,
+    ) -> Result<(Vec<Found>, bool)> {
+        let has_other_key = Cell::new(false);
         let name = ClaimName::parse(claim.name(), &self.object.spec.source_namespace)?;
         let points = search_path.search(|location| {
             let mut points = Vec::new();
@@ -234,6 +246,9 @@ impl Step<'_, NamespaceRestoreSpec> {
             paths.retain(|path| (path.uid == claim.uid()) == is_own);
             for path in &paths {
                 match location.points_in_background(path) {
+                    Err(error) if matches!(error.downcast_ref(), Some(ResticError::WrongPassword)) => {
+                        has_other_key.set(true)
+                    }
                     Err(error) if is_absent(&error) => (),
                     found => points.extend(found?),
                 }
@@ -245,7 +260,7 @@ impl Step<'_, NamespaceRestoreSpec> {
             is_own,
             namespace_uid: point.snapshot.origin().namespace_uid,
         });
-        Ok(found.collect())
+        Ok((found.collect(), has_other_key.get()))
     }
 
     /// Also returns warnings.
