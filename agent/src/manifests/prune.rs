@@ -3,8 +3,12 @@
 use std::collections::HashMap;
 
 use anyhow::{Context, Result};
+use api::Object as _;
+use api::core::v1::PersistentVolumeClaim;
+use api::meta::OwnerReference;
 use keelson_host::cluster::api::percent_encode;
 use keelson_host::system::output;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::plan::{self, NODES_ANNOTATION, ObjectId, PRUNE_ANNOTATION};
@@ -24,6 +28,21 @@ struct Candidate<'a> {
     kept_because: Option<String>,
     /// Why its deletion needs a confirmation.
     held_because: Option<String>,
+}
+
+/// Of an object of any kind.
+fn owner_references(object: &Value) -> serde_json::Result<Vec<OwnerReference>> {
+    #[derive(Deserialize)]
+    struct Dependent {
+        metadata: Metadata,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Metadata {
+        owner_references: Option<Vec<OwnerReference>>,
+    }
+    let Dependent { metadata } = Dependent::deserialize(object)?;
+    Ok(metadata.owner_references.unwrap_or_default())
 }
 
 impl SyncPass<'_> {
@@ -135,34 +154,26 @@ impl SyncPass<'_> {
 
     /// For the UID of every direct or indirect owner of PersistentVolumeClaims, the name of one of them.
     async fn claim_owners(&mut self) -> Result<HashMap<String, String>> {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut owners = HashMap::new();
-        for claim in self.api.list("/api/v1/persistentvolumeclaims", "").await? {
-            let namespace = text(&claim["metadata"]["namespace"]);
-            let name = format!("{namespace}/{}", text(&claim["metadata"]["name"]));
-            let mut dependents = vec![claim];
-            while let Some(dependent) = dependents.pop() {
-                for owner in dependent["metadata"]["ownerReferences"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                {
-                    // A pod owns only ephemeral volumes.
-                    if owner["kind"] == "Pod" || owners.insert(text(&owner["uid"]), name.clone()).is_some() {
-                        continue;
-                    }
-                    let id = ObjectId {
-                        group: text(&owner["apiVersion"])
-                            .split_once('/')
-                            .unwrap_or_default()
-                            .0
-                            .to_owned(),
-                        kind: text(&owner["kind"]),
-                        namespace: Some(namespace.clone()),
-                        name: text(&owner["name"]),
-                    };
-                    let found = self.client.find(&id).await.with_context(|| format!("{name}: {id}"))?;
-                    dependents.extend(found.map(|(_, live)| live));
+        let claims: Vec<PersistentVolumeClaim> = self.api.list_objects("/api/v1/persistentvolumeclaims").await?;
+        for claim in claims {
+            let namespace = claim.namespace().to_owned();
+            let name = format!("{namespace}/{}", claim.name());
+            let mut references = claim.metadata.owner_references.unwrap_or_default();
+            while let Some(owner) = references.pop() {
+                // A pod owns only ephemeral volumes.
+                if owner.kind == "Pod" || owners.insert(owner.uid, name.clone()).is_some() {
+                    continue;
+                }
+                let id = ObjectId {
+                    group: owner.api_version.split_once('/').unwrap_or_default().0.to_owned(),
+                    kind: owner.kind,
+                    namespace: Some(namespace.clone()),
+                    name: owner.name,
+                };
+                let found = self.client.find(&id).await.with_context(|| format!("{name}: {id}"))?;
+                if let Some((_, live)) = found {
+                    references.extend(owner_references(&live).with_context(|| format!("{name}: {id}"))?);
                 }
             }
         }
