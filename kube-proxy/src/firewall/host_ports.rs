@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::chains::ForeignChain;
@@ -53,6 +54,37 @@ impl PortmapInvocation {
     }
 }
 
+/// A file of libcni's cache. What the plugin gets back stays JSON, so that no field is lost.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CacheEntry {
+    network_name: String,
+    container_id: String,
+    if_name: Option<String>,
+    capability_args: Option<CapabilityArgs>,
+    #[serde(default)]
+    result: Value,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CapabilityArgs {
+    port_mappings: Option<Vec<Value>>,
+}
+
+#[derive(Deserialize)]
+struct CniResult {
+    interfaces: Vec<Interface>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Interface {
+    name: String,
+    /// Empty for an interface of the host.
+    sandbox: String,
+}
+
 /// The pods in the runtime's cache of CNI results.
 struct CachedPods {
     /// Of all pods on Keelson's network.
@@ -65,13 +97,13 @@ impl CachedPods {
     fn read(directory: &Path, backend: PortmapBackend) -> Self {
         let devices = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        let results: Vec<Value> = entries
+        let results: Vec<CacheEntry> = entries
             .filter_map(|entry| serde_json::from_slice(&std::fs::read(entry.path()).ok()?).ok())
             .collect();
         let containers = results
             .iter()
-            .filter(|result| result["networkName"] == cni::NETWORK_NAME)
-            .filter_map(|result| result["containerId"].as_str().map(str::to_owned))
+            .filter(|result| result.network_name == cni::NETWORK_NAME)
+            .map(|result| result.container_id.clone())
             .collect();
         let calls = results
             .iter()
@@ -177,25 +209,24 @@ async fn invoke_plugin(calls: &[PortmapInvocation]) -> Result<usize, String> {
 }
 
 /// The invocation that recreates a pod's rules; `None` for pods without host ports or on other networks.
-fn invocation_from_cache(cached: &Value, backend: PortmapBackend) -> Option<PortmapInvocation> {
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    let ports = &cached["capabilityArgs"]["portMappings"];
-    let result = &cached["result"];
-    if cached["networkName"] != cni::NETWORK_NAME || ports.as_array().is_none_or(Vec::is_empty) {
+fn invocation_from_cache(cached: &CacheEntry, backend: PortmapBackend) -> Option<PortmapInvocation> {
+    let ports = cached.capability_args.as_ref()?.port_mappings.as_ref()?;
+    if cached.network_name != cni::NETWORK_NAME || ports.is_empty() {
         return None;
     }
-    let interfaces = result["interfaces"].as_array()?;
-    let sandbox = |interface: &Value| text(&interface["sandbox"]).filter(|sandbox| !sandbox.is_empty());
+    let CniResult { interfaces } = CniResult::deserialize(&cached.result).ok()?;
+    let in_pod = interfaces.iter().find(|interface| !interface.sandbox.is_empty())?;
+    let on_host = interfaces.iter().find(|interface| interface.sandbox.is_empty())?;
     let mut configuration = backend.plugin();
     configuration["cniVersion"] = json!(cni::CNI_VERSION);
     configuration["name"] = json!(cni::NETWORK_NAME);
     configuration["runtimeConfig"] = json!({ "portMappings": ports });
-    configuration["prevResult"] = result.clone();
+    configuration["prevResult"] = cached.result.clone();
     Some(PortmapInvocation {
-        container: text(&cached["containerId"])?,
-        device: text(&cached["ifName"])?,
-        sandbox: interfaces.iter().find_map(sandbox)?.into(),
-        peer: text(&interfaces.iter().find(|interface| sandbox(interface).is_none())?["name"])?,
+        container: cached.container_id.clone(),
+        device: cached.if_name.clone()?,
+        sandbox: PathBuf::from(&in_pod.sandbox),
+        peer: on_host.name.clone(),
         configuration,
     })
 }
@@ -218,7 +249,8 @@ mod tests {
             "ips": [{"version": "4", "interface": 1, "address": "10.244.0.2/24"}]});
         let mut remembered = json!({"kind": "cniCacheV1", "containerId": "c1", "ifName": "eth0", "networkName": "keelson",
             "capabilityArgs": {"portMappings": ports, "dns": {}}, "result": result});
-        let invocation_from_cache = |cached: &Value| invocation_from_cache(cached, PortmapBackend::Iptables);
+        let invocation_from_cache =
+            |cached: &Value| invocation_from_cache(&CacheEntry::deserialize(cached).ok()?, PortmapBackend::Iptables);
         let call_of = invocation_from_cache(&remembered).unwrap();
         assert_eq!(
             (

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::listeners::{self, ListeningSocket};
@@ -152,6 +153,16 @@ fn enabled_controllers(table: &str) -> Vec<String> {
         .collect()
 }
 
+/// A CNI configuration, which is one plugin or a list of them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CniPlugin {
+    r#type: Option<String>,
+    /// Each plugin decides what it may be.
+    bridge: Value,
+    plugins: Option<Vec<CniPlugin>>,
+}
+
 /// The CNI configurations in `directory` that use a cluster network plugin.
 pub fn other_networks(directory: &Path) -> Vec<PathBuf> {
     let files = fs::read_dir(directory)
@@ -161,11 +172,12 @@ pub fn other_networks(directory: &Path) -> Vec<PathBuf> {
         .map(|entry| entry.path());
     let is_other = |path: &PathBuf| {
         let text = daemon::text::read(path).unwrap_or_default();
-        let network: Value = serde_json::from_str(&text).unwrap_or_default();
-        let mut plugins = network["plugins"].as_array().into_iter().flatten().chain([&network]);
+        let network: CniPlugin = serde_json::from_str(&text).unwrap_or_default();
+        let mut plugins = network.plugins.iter().flatten().chain([&network]);
         // kube-router uses the plain bridge plugin.
         plugins.any(|plugin| {
-            NETWORK_PLUGINS.iter().any(|name| plugin["type"] == *name) || plugin["bridge"] == "kube-bridge"
+            let kind = plugin.r#type.as_deref();
+            NETWORK_PLUGINS.iter().any(|name| kind == Some(*name)) || plugin.bridge == "kube-bridge"
         })
     };
     let mut found: Vec<PathBuf> = files.filter(is_other).collect();
