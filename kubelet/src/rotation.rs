@@ -12,7 +12,6 @@ use jiff::Timestamp;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PublicKeyData as _};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use serde_json::Value;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -35,15 +34,11 @@ pub(crate) struct CertificateRotator {
 impl CertificateRotator {
     /// For the client certificate of a kubeconfig; `None` if that is embedded rather than a file.
     pub(crate) fn for_kubeconfig(path: &Path, node: &str) -> Option<Self> {
-        let config = daemon::config::load_value(path).ok()?;
-        let entry = |list: &str, name: &Value| config[list].as_array()?.iter().find(|it| it["name"] == *name).cloned();
-        let context = entry("contexts", &config["current-context"])?;
-        let user = entry("users", &context["context"]["user"])?;
-        let file = |key: &str| Some(path.parent()?.join(user["user"][key].as_str()?));
+        let (certificate, key) = client::kubeconfig::certificate_files(path)?;
         Some(Self {
             node: node.to_owned(),
-            certificate: file("client-certificate")?,
-            key: file("client-key")?,
+            certificate,
+            key,
             hosts: Vec::new(),
         })
     }

@@ -140,8 +140,7 @@ pub fn read(path: &Path) -> Result<KubeconfigTarget, ConfigError> {
             return Err(fail(format!("{key}: expected {expected}, found {found}")));
         }
     }
-    let context_name = document["current-context"].as_str().unwrap_or_default();
-    let context: ContextEntry = find_entry(&document, "context", context_name).map_err(fail)?;
+    let context = current_context(&document).map_err(fail)?;
     let cluster: ClusterEntry = find_entry(&document, "cluster", &context.cluster).map_err(fail)?;
     let user: UserEntry = find_entry(&document, "user", &context.user).map_err(fail)?;
 
@@ -182,6 +181,23 @@ pub fn read(path: &Path) -> Result<KubeconfigTarget, ConfigError> {
     let tls = ClientTls::from_pem(files, &certificate_pem, &key_pem, &ca_pem)
         .map_err(|error| ConfigError::Usage(error.to_string()))?;
     Ok(KubeconfigTarget { servers, tls })
+}
+
+/// The files of the current context's client certificate and key. `None` if they are embedded, or if [`read`] would
+/// reject the context or its user.
+pub fn certificate_files(path: &Path) -> Option<(PathBuf, PathBuf)> {
+    let document = load_value(path).ok()?;
+    let user: UserEntry = find_entry(&document, "user", &current_context(&document).ok()?.user).ok()?;
+    let directory = path.parent()?;
+    Some((
+        directory.join(user.client_certificate?),
+        directory.join(user.client_key?),
+    ))
+}
+
+fn current_context(document: &Value) -> Result<ContextEntry, String> {
+    let name = document["current-context"].as_str().unwrap_or_default();
+    find_entry(document, "context", name)
 }
 
 /// Finds an entry by kind (such as `cluster`, listed in `clusters`) and name.
