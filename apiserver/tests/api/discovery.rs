@@ -1,11 +1,12 @@
 //! Discovery, documents, health and metrics as clients request them.
 
 use std::io::Read;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ::http::{HeaderMap, Method, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
+use testing::Wait;
 
 use crate::{TestApiServer, TestClient};
 
@@ -26,7 +27,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
 
 /// Waits until the preinstalled CRDs are served, since each changes the documents.
 async fn settled(client: &TestClient) {
-    let timeout = Instant::now() + Duration::from_secs(60);
+    let wait = Wait::at_most(Duration::from_secs(60)).every(Duration::from_millis(20));
     loop {
         let class = "/apis/gateway.networking.k8s.io/v1/gatewayclasses/keelson";
         let is_made = client.get(class).await.0 == StatusCode::OK;
@@ -51,8 +52,7 @@ async fn settled(client: &TestClient) {
         if is_made && own.count() == keelson_api::definitions().len() && definitions.iter().all(is_served) {
             return;
         }
-        assert!(Instant::now() < timeout, "{index}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause(&index.to_string()).await;
     }
 }
 

@@ -7,10 +7,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raft::{RaftConfig, RaftMember, RaftStore};
 use store::{ReadAt, Store, Txn, TxnOutcome};
+use testing::Wait;
 
 use crate::fixture::{eventually, list, single, text, value};
 use crate::members::{RaftTestCluster, create, serve};
@@ -203,12 +204,14 @@ async fn a_member_that_is_killed_while_it_takes_a_snapshot_starts_again() {
             received && (moment == KillPoint::Receiving || !first.exists())
         };
         let mut child = spawn("kill::joiner", &dir, &members);
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !has_come() {
-            assert!(Instant::now() < deadline, "{moment:?} did not come");
+        let wait = Wait::at_most(Duration::from_secs(60)).every(Duration::from_micros(200));
+        wait.until(&format!("{moment:?}"), || {
+            if has_come() {
+                return true;
+            }
             assert!(child.try_wait().unwrap().is_none(), "the newcomer ended by itself");
-            std::thread::sleep(Duration::from_micros(200));
-        }
+            false
+        });
         child.kill().unwrap();
         child.wait().unwrap();
 

@@ -312,8 +312,9 @@ mod tests {
     use super::*;
     use crate::aggregation::config::AggregationConfig;
     use egress::Egress;
-    use registry::testing::{self, AllowAll};
+    use registry::testing::{self as fixtures, AllowAll};
     use store::{ListResult, MemoryStore, Revision, Store, StoreEntry, StoreError, StoreWatcher, Txn, TxnOutcome};
+    use testing::Wait;
 
     /// Counts lists of APIServices and reads of the referenced Service.
     struct CountingStore {
@@ -356,10 +357,9 @@ mod tests {
     }
 
     async fn until(what: &str, holds: impl Fn() -> bool) {
-        let timeout = std::time::Instant::now() + Duration::from_secs(30);
+        let wait = Wait::at_most(Duration::from_secs(30)).every(Duration::from_millis(10));
         while !holds() {
-            assert!(std::time::Instant::now() < timeout, "{what}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            wait.pause(what).await;
         }
     }
 
@@ -372,7 +372,7 @@ mod tests {
         });
         let store: Arc<dyn Store> = counting.clone();
         let outgoing = Egress::new(store.clone());
-        let registry = testing::registry(store, Arc::new(AllowAll));
+        let registry = fixtures::registry(store, Arc::new(AllowAll));
         let aggregator = Arc::new(Aggregator::new(AggregationConfig::default(), outgoing).unwrap());
         let shutdown = Shutdown::new();
         let kept = aggregator
@@ -383,7 +383,7 @@ mod tests {
         let service = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": {"name": "v1.ext.test.io"},
             "spec": {"group": "ext.test.io", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 10,
                 "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "ext", "port": 443}}});
-        let write = testing::access(&registry, "create", SERVICES, "", "").await;
+        let write = fixtures::access(&registry, "create", SERVICES, "", "").await;
         registry.create(&write, service, &options()).await.unwrap();
         let is_registered = || aggregator.remote("ext.test.io", "v1").is_some();
         until("the new server is not known", is_registered).await;
@@ -397,7 +397,7 @@ mod tests {
         until("nobody asks for the server", || looks() >= second + 2).await;
         assert_eq!(counting.lists.load(Ordering::SeqCst), lists);
 
-        let write = testing::access(&registry, "delete", SERVICES, "", "v1.ext.test.io").await;
+        let write = fixtures::access(&registry, "delete", SERVICES, "", "v1.ext.test.io").await;
         registry.delete(&write, &DeleteOptions::default()).await.unwrap();
         until("the server is still known", || !is_registered()).await;
         shutdown.request();
