@@ -7,19 +7,10 @@ use api::Object as _;
 use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use jiff::{SignedDuration, Timestamp};
 pub use keelson_api::names::TRACKS_CREATION_ANNOTATION as TRACKED;
-use keelson_api::names::VOLUME_CREATED_CONDITION;
+use local_volumes::state::is_volume_created;
 
 /// A volume is provisioned for a pod that is being scheduled, so its first mount follows within this time.
 const FIRST_MOUNT: SignedDuration = SignedDuration::from_mins(10);
-
-/// Whether the PVC records that its volume was created.
-pub(super) fn is_recorded(claim: &PersistentVolumeClaim) -> bool {
-    let mut conditions = claim
-        .status
-        .iter()
-        .flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == VOLUME_CREATED_CONDITION)
-}
 
 /// Whether every kubelet that mounted the volume has recorded that.
 pub(super) fn is_tracked(volume: &PersistentVolume) -> bool {
@@ -30,7 +21,7 @@ pub(super) fn is_tracked(volume: &PersistentVolume) -> bool {
 pub(super) fn is_new(volume: &PersistentVolume, claim: &PersistentVolumeClaim, pod: &Pod, now: Timestamp) -> bool {
     // A retained volume has outlived its first PVC, and therefore the record.
     let is_first_claim = volume.name().strip_prefix("pvc-") == Some(claim.uid());
-    if is_recorded(claim) || !is_first_claim {
+    if is_volume_created(claim) || !is_first_claim {
         return false;
     }
     if is_tracked(volume) {
@@ -57,6 +48,7 @@ fn has_run(pod: &Pod) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use keelson_api::names::VOLUME_CREATED_CONDITION;
     use serde_json::json;
 
     #[test]

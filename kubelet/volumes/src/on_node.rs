@@ -113,7 +113,7 @@ impl NodeVolumes {
             })
         })
         .await?;
-        if creation::is_recorded(claim) {
+        if local_volumes::state::is_volume_created(claim) {
             return Ok(());
         }
         match self.cluster.record_volume_created(claim).await {

@@ -2,8 +2,9 @@
 //!
 //! kube-controller-manager exports the resulting deadlines, so alerts repeat no rule and also fire for a dead node.
 
+use api::core::v1::PersistentVolumeClaim;
 use jiff::{SignedDuration, Timestamp};
-use keelson_api::names::MOVE_ANNOTATION;
+use keelson_api::names::{MOVE_ANNOTATION, VOLUME_CREATED_CONDITION};
 
 use crate::backup::{BackupPolicy, BackupStatus, Verification};
 use crate::moves::{MoveRequest, MoveStatus};
@@ -14,6 +15,15 @@ const MIN_BACKUP_GRACE: SignedDuration = SignedDuration::from_hours(1);
 /// A kubelet reports that a volume has data some seconds after its first use.
 const FIRST_REPORT_TIME: SignedDuration = SignedDuration::from_mins(1);
 const MAX_VERIFICATION_AGE: SignedDuration = SignedDuration::from_hours(3 * 24);
+
+/// Whether a kubelet has created the claim's volume, which it records before a pod can write to it.
+pub fn is_volume_created(claim: &PersistentVolumeClaim) -> bool {
+    let mut conditions = claim
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == VOLUME_CREATED_CONDITION)
+}
 
 #[derive(Clone, Debug)]
 pub struct VolumeState {

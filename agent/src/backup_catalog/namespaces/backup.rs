@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use api::Object as _;
-use api::core::v1::Namespace;
+use api::core::v1::{Namespace, PersistentVolumeClaim};
 use api::meta::ObjectMeta;
 use keelson_api::namespace_backup::{ClaimBackup, MAX_CLAIMS, NamespaceBackupSpec, NamespaceBackupStatus};
 use keelson_api::volume_backup::VolumeBackupSpec;
@@ -12,6 +12,7 @@ use keelson_host::backups::repositories::Repositories;
 use keelson_host::cluster::api::is_already_exists;
 use keelson_host::system::block_on;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
+use local_volumes::state::is_volume_created;
 use volume_backup::RepositoryPath;
 
 use super::collect::Collection;
@@ -43,7 +44,11 @@ impl Operation for NamespaceBackupSpec {
             let Some(namespace) = block_on(step.api.get_object::<Namespace>(&namespace_path(name)))?? else {
                 return Ok(gone());
             };
-            let claims = claims(&block_on(LocalVolume::list(step.api))??, name, step.uid());
+            let collection = format!("{}/persistentvolumeclaims", namespace_path(name));
+            let mut used: Vec<PersistentVolumeClaim> = block_on(step.api.list_objects(&collection))??;
+            used.retain(is_volume_created);
+            let used = Vec::from_iter(used.iter().map(|claim| claim.name()));
+            let claims = claims(&block_on(LocalVolume::list(step.api))??, &used, name, step.uid());
             if claims.len() > MAX_CLAIMS {
                 let message = format!("the namespace has more than {MAX_CLAIMS} backed-up claims");
                 return Ok(State::Failed("TooManyClaims", message));
@@ -75,11 +80,13 @@ impl Operation for NamespaceBackupSpec {
     }
 }
 
-fn claims(volumes: &[LocalVolume], namespace: &str, request_uid: &str) -> Vec<ClaimBackup> {
+/// `used` names the claims that a pod has mounted. A node reports their data only some seconds later.
+fn claims(volumes: &[LocalVolume], used: &[&str], namespace: &str, request_uid: &str) -> Vec<ClaimBackup> {
     let mut claims = Vec::new();
     for volume in volumes {
         let report = volume.annotation::<BackupStatus>().unwrap_or_default();
-        let is_unused = report.has_no_data && report.last_good.is_none();
+        let is_unused =
+            report.has_no_data && report.last_good.is_none() && !used.contains(&volume.repository.claim.as_str());
         let is_backed_up = volume.is_bound() && volume.annotation::<BackupPolicy>().is_some() && !is_unused;
         if is_backed_up && volume.repository.namespace == namespace {
             let name = volume.repository.claim.clone();
@@ -166,12 +173,14 @@ mod tests {
     #[test]
     fn only_bound_volumes_with_a_policy_and_data_are_requested() {
         let policy = r#"{"intervalSeconds": 60, "since": "2026-01-01T00:00:00Z"}"#;
-        for (namespace, phase, policy, report, expected) in [
-            ("shop", "Bound", policy, "{}", Some("a-b-01234567-0")),
-            ("bank", "Bound", policy, "{}", None),
-            ("shop", "Released", policy, "{}", None),
-            ("shop", "Bound", "", "{}", None),
-            ("shop", "Bound", policy, r#"{"hasNoData": true}"#, None),
+        let no_data = r#"{"hasNoData": true}"#;
+        for (namespace, phase, policy, report, used, expected) in [
+            ("shop", "Bound", policy, "{}", "other", Some("a-b-01234567-0")),
+            ("bank", "Bound", policy, "{}", "a.b", None),
+            ("shop", "Released", policy, "{}", "a.b", None),
+            ("shop", "Bound", "", "{}", "a.b", None),
+            ("shop", "Bound", policy, no_data, "other", None),
+            ("shop", "Bound", policy, no_data, "a.b", Some("a-b-01234567-0")),
         ] {
             let annotations = json!({PROVISIONED_BY: LOCAL_PROVISIONER, BACKUP_POLICY_ANNOTATION: policy, BACKUP_STATUS_ANNOTATION: report});
             let volume = LocalVolume::from_object(json!({
@@ -179,7 +188,7 @@ mod tests {
                 "spec": {"claimRef": {"namespace": namespace, "name": "a.b", "uid": "1"}},
                 "status": {"phase": phase},
             }));
-            let claims = claims(&[volume.unwrap()], "shop", "0123456789");
+            let claims = claims(&[volume.unwrap()], &[used], "shop", "0123456789");
             assert_eq!(claims.first().map(|it| it.volume_backup_name.as_str()), expected);
         }
     }

@@ -14,7 +14,7 @@ use local_volumes::restore::RestoreStatus;
 use serde_json::json;
 
 use super::legacy;
-use super::plan::{is_restored_volume_name, is_volume_created, volume_name};
+use super::plan::{is_restored_volume_name, volume_name};
 use crate::volume::format;
 use crate::volume::operation::Followed;
 
@@ -190,7 +190,7 @@ pub(super) async fn cancel(api: &ApiClient, claim: &ClaimName) -> Result<()> {
     let object = claim.get(api).await?.unwrap_or_default();
     // An earlier restore may have created the claim, and pods may have written to it since.
     if is_restored_volume_name(volume_name(&object))
-        && !is_volume_created(&object)
+        && !local_volumes::state::is_volume_created(&object)
         && let Some(volume) = volume_of(api, claim).await?
     {
         let report = volume.annotation::<BackupStatus>();

@@ -415,7 +415,7 @@ impl Planner<'_> {
         let has_backup = volume
             .annotation::<BackupStatus>()
             .is_some_and(|status| status.last_good.is_some());
-        Ok(has_backup || claim.as_ref().is_some_and(plan::is_volume_created))
+        Ok(has_backup || claim.as_ref().is_some_and(local_volumes::state::is_volume_created))
     }
 
     fn in_place(&self, volume: &LocalVolume, point: &RestorePoint) -> Result<Restore> {

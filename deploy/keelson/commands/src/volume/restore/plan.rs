@@ -4,7 +4,6 @@ use anyhow::{Result, bail};
 use api::Object as _;
 use api::core::v1::{PersistentVolumeClaim, Pod};
 use jiff::{SignedDuration, Timestamp};
-use keelson_api::names::VOLUME_CREATED_CONDITION;
 use keelson_api::volume_backup::StoredBackup;
 use keelson_api::volume_restore::{Overwrite, RestoreSource, VolumeRestoreSpec};
 use keelson_host::backups::claims::{ClaimName, LocalVolume};
@@ -111,14 +110,6 @@ pub(super) fn is_lost(volume: &LocalVolume, pending: Option<&RestoreRequest>, is
 pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> &str {
     let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
     name.unwrap_or_default()
-}
-
-pub(super) fn is_volume_created(claim: &PersistentVolumeClaim) -> bool {
-    let mut conditions = claim
-        .status
-        .iter()
-        .flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == VOLUME_CREATED_CONDITION && condition.status == "True")
 }
 
 /// What to do about a claim that is in the way. Deleting one that has a volume can delete that volume's data.
