@@ -48,12 +48,12 @@ const BALANCES: &str = "select (select count(*) from pgbench_history), (select s
     (select sum(abalance) from pgbench_accounts), (select sum(tbalance) from pgbench_tellers), \
     (select sum(bbalance) from pgbench_branches)";
 
-/// The contents of the page's first code block in this language.
-fn block(language: &str) -> String {
+/// The contents of the page's first code block in this language that contains `text`.
+fn block(language: &str, text: &str) -> String {
     let page = fs::read_to_string(format!("../{PAGE}")).expect("the page");
-    let found = page
-        .split("```")
-        .find_map(|block| block.strip_prefix(&format!("{language}\n")));
+    let start = format!("{language}\n");
+    let mut blocks = page.split("```").filter_map(|block| block.strip_prefix(&start));
+    let found = blocks.find(|block| block.contains(text));
     found.expect("a code block").to_owned()
 }
 
@@ -102,7 +102,7 @@ fn database_is_restored_after_the_loss_of_every_host() {
     };
 
     run(&workstation, START_SERVER);
-    workstation.write("policy.json", block("json").as_bytes());
+    workstation.write("policy.json", block("json", "Statement").as_bytes());
     wait_for(
         &workstation,
         &format!("{MC} admin user add admin nodes node-password"),
@@ -197,7 +197,7 @@ fn database_is_restored_after_the_loss_of_every_host() {
         echo open sesame | script --quiet --return --command 'bash -e recipe' /dev/null
         cat restored/data/postgres/PG_VERSION"#
     );
-    workstation.write("recipe", block("bash").as_bytes());
+    workstation.write("recipe", block("bash", "RESTIC_PASSWORD").as_bytes());
     assert!(run(&workstation, &script).ends_with("15\n"));
 }
 
