@@ -14,6 +14,8 @@ use crate::report::{self, BenchmarkResult, Measurement};
 use crate::volume_move::{DEFAULT_SIZE_MIB, SIZE_VARIABLE, timed};
 
 const FILES_VARIABLE: &str = "KEELSON_BENCH_FILES";
+const FILE_SYSTEM_VARIABLE: &str = "KEELSON_BENCH_FILE_SYSTEM";
+const FILE_SYSTEMS: [&str; 3] = ["ext4", "xfs", "btrfs"];
 const DEFAULT_FILES: u64 = 1_000_000;
 /// The kubelet copies a smaller volume even if it is unchanged.
 const MIN_FILES: u64 = 10_000;
@@ -172,8 +174,15 @@ impl Fixture {
 }
 
 pub fn measure() -> Result<()> {
+    if let Ok(kind) = std::env::var(FILE_SYSTEM_VARIABLE) {
+        ensure!(
+            FILE_SYSTEMS.contains(&kind.as_str()),
+            "{FILE_SYSTEM_VARIABLE} must be one of {FILE_SYSTEMS:?}"
+        );
+        return measure_small_files(&kind);
+    }
     measure_large_file()?;
-    ["ext4", "xfs", "btrfs"].into_iter().try_for_each(measure_small_files)
+    FILE_SYSTEMS.into_iter().try_for_each(measure_small_files)
 }
 
 fn measure_small_files(kind: &str) -> Result<()> {
