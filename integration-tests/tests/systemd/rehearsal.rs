@@ -58,6 +58,8 @@ const COUNT_FRAMES: &str = "nft 'add table netdev spare; add chain netdev spare 
 }'";
 /// Directories are included, so that a lock shows even after its removal.
 const BUCKET_STATE: &str = "find /srv/s3/backups -printf '%p %s %T@\\n' | sort";
+const HAS_SAVED_OBJECTS: &str = "objects=$(echo /srv/s3/backups/prod/volumes/default/_objects/*)
+    test $objects/snapshots -nt agent-started && test ! -e $objects/locks";
 const IN_COPY: &str = "ip netns exec keelson-rehearsal";
 
 fn assert_no_frames(switch: &Machine) {
@@ -107,8 +109,12 @@ fn rehearsal_reads_a_volume_and_leaves_the_live_cluster_alone() {
         "keelson volume backup default/data-app-0
         systemctl stop keelson-config; kubectl create --validate=false -f reboot.yaml
         keelson backup
-        kubectl delete -f reboot.yaml; systemctl start keelson-config; kubectl create configmap live",
+        kubectl delete -f reboot.yaml; kubectl create configmap live",
     );
+    // The live agent backs up the namespace's changed objects when it starts, and then writes nothing for an hour.
+    run(&workstation, "touch agent-started");
+    run(one, "systemctl start keelson-config");
+    wait_for(&workstation, HAS_SAVED_OBJECTS, "");
     let bucket = run(&workstation, BUCKET_STATE);
     run(&workstation, POLL_LIVE_CLUSTER);
 
