@@ -13,7 +13,7 @@ use super::repositories::{Repositories, RestorePoint};
 use crate::cluster::api::ApiClient;
 use crate::system::{block_on, output};
 
-/// An error of the first location is fatal. A previous one may be gone for good, which must not prevent every restore.
+/// An error of the first location is fatal. A previous one may no longer exist, which must not prevent every restore.
 ///
 /// Warnings go to the standard error, because the output can be a file from a backup.
 pub struct SearchPath {
