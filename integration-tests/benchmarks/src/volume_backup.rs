@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use integration_tests::{Cluster, poll};
+use jiff::Timestamp;
 
 use crate::process;
 use crate::report::{self, BenchmarkResult, Measurement};
@@ -218,16 +219,19 @@ fn measure_small_files(kind: &str) -> Result<()> {
         "the backup on {kind} is not of one instant"
     );
     let ticks = fixture.wait_for_ticks();
-    let pause = ticks.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max);
+    let upload_start = uptime_at(fixture.last_backup()["time"].as_str().unwrap_or_default().parse()?)?;
+    let (copying, uploading) = ticks.split_at(ticks.partition_point(|tick| *tick < upload_start));
+    let longest_gap = |ticks: &[f64]| ticks.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max);
     report::print(&BenchmarkResult {
         name: &format!("Volume backup of many files on {kind}"),
         method: format!(
             "{files} empty files ({FILES_VARIABLE}). The pause is the longest gap in a log that the pod writes 50 times \
-             a second, so it includes waits for the disk. The CPU time is the kubelet's and restic's in a minute with one scheduled backup. \
+             a second, until the upload starts. It includes waits for the disk and the CPU. The CPU time is the kubelet's and restic's in a minute with one scheduled backup. \
              The other program is a second `restic backup` of the volume itself."
         ),
         values: vec![
-            Measurement::new("pause with a writer, s", pause, None),
+            Measurement::new("pause with a writer, s", longest_gap(copying), None),
+            Measurement::new("longest gap during the upload, s", longest_gap(uploading), None),
             Measurement::new("whole backup with a writer, s", backup_time, None),
             Measurement::new(
                 "unchanged volume, CPU s",
@@ -237,6 +241,13 @@ fn measure_small_files(kind: &str) -> Result<()> {
         ],
     });
     Ok(())
+}
+
+/// In the seconds of `/proc/uptime`, which the pod logs.
+fn uptime_at(time: Timestamp) -> Result<f64> {
+    let text = std::fs::read_to_string("/proc/uptime")?;
+    let uptime: f64 = text.split(' ').next().unwrap_or_default().parse()?;
+    Ok(uptime - Timestamp::now().duration_since(time).as_secs_f64())
 }
 
 fn measure_large_file() -> Result<()> {
