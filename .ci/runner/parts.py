@@ -93,6 +93,7 @@ MAIN_FILES = (
 )
 # What the `keelson` executable has outside of deploy/keelson.
 HOST_CRATES = ("agent", "libs/keelson-api", "libs/keelson-host")
+DAEMON_CRATES = ("libs/config-files", "libs/daemon", "libs/http-server", "libs/mutual-tls")
 TESTS = "integration-tests/tests"
 # Its subdirectories belong to one part each, except for the manual's.
 HOST_TESTS = (f"{TESTS}/systemd/*.*", f"{TESTS}/systemd/manual")
@@ -145,7 +146,7 @@ FULL: dict[str, Part] = {
         ),
         files=(*HOST_TESTS, f"{TESTS}/systemd/migration/mod.rs", "docs", "README.md", "deploy/README.md"),
         covers=(
-            *(*HOST_CRATES, "deploy", "libs/daemon"),
+            *(*HOST_CRATES, "deploy", *DAEMON_CRATES),
             *("libs/local-volumes", "libs/volume-backup", "libs/volume-planning"),
         ),
     ),
@@ -265,7 +266,7 @@ FULL: dict[str, Part] = {
         new_seed=True,
         optimized=True,
         files=(*HOST_TESTS, f"{TESTS}/systemd/lifecycle"),
-        covers=(*HOST_CRATES, "apiserver/raft", "deploy", "libs/daemon"),
+        covers=(*HOST_CRATES, "apiserver/raft", "deploy", *DAEMON_CRATES),
     ),
     "kernel": Part(
         KERNEL,

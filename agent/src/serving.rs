@@ -8,8 +8,8 @@ use anyhow::Result;
 use daemon::backoff::Backoff;
 use daemon::failure_log::FailureLog;
 use daemon::health::HealthScope;
-use daemon::http::AdminServer;
-use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
+use http_server::AdminServer;
+use mutual_tls::{ClientAuth, ServerTls, TlsFiles};
 
 use crate::Flags;
 use crate::context::Context;

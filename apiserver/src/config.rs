@@ -8,13 +8,13 @@ use std::time::Duration;
 use access::audit::config::AuditConfig;
 use access::settings::{AuditSettings, AuthenticationSettings, AuthorizationSettings};
 use admission::config::AdmissionConfig;
+use config_files::{ConfigError, parse_duration_flag};
 use daemon::cli::LogOptions;
-use daemon::config::{ConfigError, parse_duration_flag};
-use daemon::tls::{TlsFiles, TlsOptions};
 use egress::EgressSelector;
 use endpoints::aggregation::config::{AggregationConfig, AggregationSettings};
 use endpoints::flowcontrol;
 use ipnet::{IpNet, Ipv4Net};
+use mutual_tls::{TlsFiles, TlsOptions};
 use registry::runtime_config::RuntimeConfig;
 use serde::Deserialize;
 
@@ -317,7 +317,7 @@ impl Config {
     /// One line naming the file and key, or the flag, and what was expected.
     pub fn load(options: &Options) -> Result<Self, ConfigError> {
         let file = match &options.config {
-            Some(path) => daemon::config::load(path, API_VERSION, KIND)?,
+            Some(path) => config_files::load(path, API_VERSION, KIND)?,
             None => ServerSettings::default(),
         };
         Self::from_settings(options.settings.clone().with_fallback(file))
@@ -691,7 +691,7 @@ mod tests {
             "tlsCertFile": "c", "serviceClusterIpRange": ["10.0.0.0/16"], "serviceNodePortRange": "30000-30100",
             "serviceAccountKeyFile": ["k"], "raftId": 2, "raftMembers": "1=a@10.0.0.1:6443,2=b@10.0.0.2:6443",
         });
-        let refused = daemon::config::testing::read_invalid_documents(&sample, |file| {
+        let refused = config_files::testing::read_invalid_documents(&sample, |file| {
             settings(&["--config", file.to_str().unwrap()]).map(drop)
         });
         assert!(refused > 90, "{refused}");

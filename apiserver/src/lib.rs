@@ -13,12 +13,10 @@ use admission::webhook::AdmissionWebhooks;
 use admission::{AdmissionChain, PluginContext as AdmissionContext};
 use anyhow::Context;
 use bootstrap::retry;
+use config_files::ConfigError;
 use daemon::Shutdown;
-use daemon::config::ConfigError;
 use daemon::health::{DaemonStatus, HealthScope};
-use daemon::http::ServerLimits;
 use daemon::tasks::spawn_critical;
-use daemon::tls::{ClientAuth, ClientTls, ServerTls};
 use egress::Egress;
 use egress::tls::{ClientIdentity, TrustRoots};
 use endpoints::aggregation::{Aggregator, peers};
@@ -26,6 +24,8 @@ use endpoints::flowcontrol::FlowControl;
 use endpoints::http::metrics::ServerMetrics;
 use endpoints::http::stack::{serve, stack};
 use endpoints::{grpc, http};
+use http_server::ServerLimits;
+use mutual_tls::{ClientAuth, ClientTls, ServerTls};
 use raft::{ChannelFactory, RaftStore, tls_channels};
 use registry::Registry;
 use registry::catalog::CustomKindCatalog;
@@ -76,7 +76,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
     if let Some(path) = &config.tracing_file {
         let versions = ["v1", "v1beta1", "v1alpha1"].map(|version| format!("apiserver.config.k8s.io/{version}"));
         let tracing: traces::TracingConfiguration =
-            daemon::config::load_any_version(path, &versions.each_ref().map(String::as_str), "TracingConfiguration")?;
+            config_files::load_any_version(path, &versions.each_ref().map(String::as_str), "TracingConfiguration")?;
         tracing
             .start("apiserver", &config.advertise.to_string())
             .map_err(|why| invalid_content(path, why))?;
@@ -233,7 +233,7 @@ async fn serve_until(config: Config, listener: std::net::TcpListener, shutdown: 
         ..ServerLimits::default()
     };
     let chain = stack(&state);
-    let mut serving = daemon::spawn(daemon::http::serve(
+    let mut serving = daemon::spawn(http_server::serve(
         listener,
         tls.config(&["h2", "http/1.1"])?,
         limits,
@@ -389,7 +389,7 @@ async fn wait_for_store_failure(raft: Option<&RaftStore>) -> String {
 
 /// Reads a text file, detecting its encoding.
 fn read(path: &Path) -> Result<String, ConfigError> {
-    daemon::text::read(path).map_err(|source| ConfigError::Read {
+    config_files::text::read(path).map_err(|source| ConfigError::Read {
         path: path.into(),
         source,
     })

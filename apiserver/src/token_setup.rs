@@ -5,8 +5,8 @@ use std::sync::Arc;
 use access::authn::jwt::{JwtSigner, PublicKey};
 use access::authn::service_account::{EXTENDED, ServiceAccountTokens, TokenOptions};
 use access::authn::token_keys::{LocalKeys, TokenKeys};
+use config_files::{ConfigError, parse_duration_flag};
 use daemon::Shutdown;
-use daemon::config::{ConfigError, parse_duration_flag};
 use store::Store;
 
 use crate::config::Config;

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daemon::Shutdown;
-use daemon::tls::{ClientTls, TlsFiles};
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use kube_apiserver::config::{Config, ServerSettings, StorageBackend};
+use mutual_tls::{ClientTls, TlsFiles};
 use proto::cluster::cluster_client::ClusterClient;
 use proto::cluster::{BindRequest, Binding, GetRequest, ListRequest, Resource, WatchRequest};
 use raft::tls_channels;

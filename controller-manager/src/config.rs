@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ObjectKey;
+use config_files::ConfigError;
 use daemon::cli::{IgnoredFlags, LogOptions, ServingOptions, log_ignored_flag};
-use daemon::config::ConfigError;
-use daemon::tls::TlsOptions;
 use ipnet::IpNet;
+use mutual_tls::TlsOptions;
 use serde::Deserialize;
 
 use crate::controllers::certificates::{SigningCa, SigningConfig};
@@ -448,7 +448,7 @@ impl Config {
             log_ignored_flag(flag, is_given);
         }
         let file = match &flags.config {
-            Some(path) => daemon::config::load_ignoring(
+            Some(path) => config_files::load_ignoring(
                 path,
                 "kubecontrollermanager.config.k8s.io/v1alpha1",
                 "KubeControllerManagerConfiguration",
@@ -890,7 +890,7 @@ mod tests {
             "deploymentController": {"concurrentDeploymentSyncs": 3},
             "hpaController": {"horizontalPodAutoscalerSyncPeriod": "15s", "horizontalPodAutoscalerTolerance": 0.1},
         });
-        let refused = daemon::config::testing::read_invalid_documents(&sample, |file| {
+        let refused = config_files::testing::read_invalid_documents(&sample, |file| {
             Config::load(flags(&["--config", file.to_str().unwrap()])).map(drop)
         });
         assert!(refused > 150, "{refused}");

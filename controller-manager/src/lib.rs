@@ -15,11 +15,11 @@ use client::leader::{self, LeaderConfig, Leadership};
 use daemon::Shutdown;
 use daemon::cli::RestartRequired;
 use daemon::health::HealthScope;
-use daemon::http::AdminServer;
 use daemon::metrics::RegistryExt;
-use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
+use http_server::AdminServer;
 use kube_controller_manager_shared::setup::ControllerSetup;
 use kube_controller_manager_storage::{storage_metrics, volume_metrics};
+use mutual_tls::{ClientAuth, ServerTls, TlsFiles};
 use prometheus::Registry;
 
 use config::{Config, LeaderElectionConfig};

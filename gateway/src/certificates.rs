@@ -70,8 +70,8 @@ pub(crate) fn parse_secret(secret: &Secret) -> Result<Arc<CertifiedKey>, String>
         data.map(|bytes| bytes.0.as_slice())
             .ok_or_else(|| format!("the Secret has no {name}"))
     };
-    let chain = daemon::pem::certificates(part("tls.crt")?).map_err(|error| format!("tls.crt: {error}"))?;
-    let key = daemon::pem::key(part("tls.key")?).map_err(|error| format!("tls.key: {error}"))?;
+    let chain = config_files::pem::certificates(part("tls.crt")?).map_err(|error| format!("tls.crt: {error}"))?;
+    let key = config_files::pem::key(part("tls.key")?).map_err(|error| format!("tls.key: {error}"))?;
     match CertifiedKey::from_der(chain, key, &ring::default_provider()) {
         Ok(pair) => Ok(Arc::new(pair)),
         Err(rustls::Error::InconsistentKeys(_)) => {

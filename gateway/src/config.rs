@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::ObjectKey;
+use config_files::ConfigError;
 use daemon::cli::LogOptions;
-use daemon::config::ConfigError;
-use daemon::tls::TlsFiles;
 use ipnet::IpNet;
+use mutual_tls::TlsFiles;
 use x509_parser::extensions::GeneralName;
 
 use crate::access_log::AccessLogFormat;

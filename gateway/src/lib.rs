@@ -57,12 +57,12 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use client::{Client, EventRecorder};
+use config_files::ConfigError;
 use daemon::Shutdown;
-use daemon::config::ConfigError;
 use daemon::health::HealthScope;
-use daemon::http::{AdminResponse, AdminServer};
-use daemon::tls::{ClientAuth, ServerTls};
 use http::request::Parts;
+use http_server::{AdminResponse, AdminServer};
+use mutual_tls::{ClientAuth, ServerTls};
 
 use tokio::sync::watch;
 
@@ -233,7 +233,7 @@ async fn serve_explain(
             "expected a URL such as https://shop.example.com/path\n".into(),
         )],
     };
-    let text = if daemon::http::accept(&request.headers).starts_with("application/json") {
+    let text = if http_server::accept(&request.headers).starts_with("application/json") {
         serde_json::Value::from_iter(routings.iter().map(explain::Routing::to_json)).to_string()
     } else {
         String::from_iter(routings.into_iter().map(|routing| routing.text))

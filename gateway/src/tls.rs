@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use daemon::pem;
-use daemon::tls::insecure::AcceptAnyServerVerifier;
+use config_files::pem;
+use mutual_tls::insecure::AcceptAnyServerVerifier;
 use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};

@@ -120,7 +120,7 @@ pub(crate) fn write(dir: &Path, conflist: &Value) -> Result<CniWriteOutcome, Cni
 }
 
 fn read(path: &Path) -> Option<Value> {
-    serde_json::from_str(&daemon::text::read(path).ok()?).ok()
+    serde_json::from_str(&config_files::text::read(path).ok()?).ok()
 }
 
 /// Keeps the plugins that a service mesh or an administrator has appended to the list.

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
+use config_files::ConfigError;
 use daemon::cli::LogOptions;
-use daemon::config::ConfigError;
-use daemon::tls::TlsFiles;
 use ipnet::IpNet;
+use mutual_tls::TlsFiles;
 use serde::Deserialize;
 
 const API_VERSION: &str = "kubeproxy.config.k8s.io/v1alpha1";
@@ -398,7 +398,7 @@ impl KubeProxyConfiguration {
     fn load(flags: &Flags) -> Result<Self, ConfigError> {
         flags.config.as_ref().map_or_else(
             || Ok(Self::default()),
-            |path| daemon::config::load_ignoring(path, API_VERSION, KIND, &IGNORED_KEYS),
+            |path| config_files::load_ignoring(path, API_VERSION, KIND, &IGNORED_KEYS),
         )
     }
 }
@@ -711,7 +711,7 @@ mod tests {
             "nodePortAddresses": ["192.0.2.0/24"], "conntrack": {"maxPerCore": 0, "min": 5, "udpTimeout": "1m30s", "tcpBeLiberal": true},
             "nftables": {"masqueradeAll": true, "masqueradeBit": 3, "minSyncPeriod": "1s", "syncPeriod": "30s"},
             "nodeNetwork": {"mode": "vxlan", "vxlanPort": 1, "dnsAddresses": ["10.96.0.10"], "clusterDomain": "c.local"}});
-        let refused = daemon::config::testing::read_invalid_documents(&sample, |file| {
+        let refused = config_files::testing::read_invalid_documents(&sample, |file| {
             let flags = flags(&["--config", file.to_str().unwrap()]);
             Config::merge(&flags, KubeProxyConfiguration::load(&flags)?).map(drop)
         });

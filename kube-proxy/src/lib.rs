@@ -43,11 +43,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use client::Client;
+use config_files::ConfigError;
 use daemon::Shutdown;
-use daemon::config::ConfigError;
 use daemon::health::{DaemonStatus, HealthChecks, HealthScope, PlanLog};
-use daemon::http::AdminServer;
-use daemon::tls::{ClientAuth, ServerTls};
+use http_server::AdminServer;
+use mutual_tls::{ClientAuth, ServerTls};
 
 use cache::{ProxyCaches, SyncSignals};
 use config::Config;

@@ -43,7 +43,7 @@ pub(crate) struct ApiPodSource {
     pub cgroups: CgroupManager,
     pub disk_thresholds: DiskThresholds,
     /// Authenticates this node to the kubelet from which it receives a volume.
-    pub own_certificate: Arc<daemon::tls::ClientTls>,
+    pub own_certificate: Arc<mutual_tls::ClientTls>,
     /// The garbage collector, started once all pods are known.
     pub collector: Arc<GarbageCollector>,
     /// `None` if the node has no source of static pods.

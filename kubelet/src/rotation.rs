@@ -74,8 +74,9 @@ impl CertificateRotator {
         let key = if self.key == self.certificate {
             KeyPair::generate()?
         } else {
-            let key = daemon::pem::key(daemon::text::read(&self.key)?.as_bytes()).map_err(anyhow::Error::msg)?;
-            KeyPair::try_from(daemon::pem::to_pkcs8(&key)).context("unsupported kind of key")?
+            let key =
+                config_files::pem::key(config_files::text::read(&self.key)?.as_bytes()).map_err(anyhow::Error::msg)?;
+            KeyPair::try_from(config_files::pem::to_pkcs8(&key)).context("unsupported kind of key")?
         };
         let requests = client.api::<CertificateSigningRequest>();
         let name = requests.create(&self.request(&key)?).await?.name().to_owned();

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use config_files::{ConfigError, load_ignoring};
 use daemon::backoff::BackoffSchedule;
 use daemon::cli::{IgnoredFlags, LogOptions, ServingOptions, log_ignored_flag};
-use daemon::config::{ConfigError, load_ignoring};
-use daemon::tls::TlsOptions;
+use mutual_tls::TlsOptions;
 use serde::Deserialize;
 
 use crate::extender;
@@ -341,7 +341,7 @@ mod tests {
                 }}],
             }],
         });
-        let refused = daemon::config::testing::read_invalid_documents(&sample, |file| {
+        let refused = config_files::testing::read_invalid_documents(&sample, |file| {
             let mut flags = <Flags as clap::Parser>::parse_from([
                 "kube-scheduler",
                 "--tls-cert-file=c",

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use api::ObjectKey;
 use daemon::Shutdown;
-use daemon::http::{AdminResponse, AdminServer, ExtraEndpointFuture, text_response};
 use http::StatusCode;
 use http::request::Parts;
+use http_server::{AdminResponse, AdminServer, ExtraEndpointFuture, text_response};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::verdicts::Detail;

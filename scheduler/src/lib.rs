@@ -55,9 +55,9 @@ use client::leader::{self, LeaderConfig};
 use client::{Cache, Client, Event, Informer, ListParams};
 use daemon::cli::RestartRequired;
 use daemon::health::HealthScope;
-use daemon::http::AdminServer;
-use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
 use daemon::{Shutdown, notify};
+use http_server::AdminServer;
+use mutual_tls::{ClientAuth, ServerTls, TlsFiles};
 use tokio::sync::mpsc;
 
 use crate::config::Config;

@@ -87,7 +87,7 @@ impl Manifest {
 
 pub(super) fn parse(file: &str, content: &[u8]) -> Result<Vec<Manifest>> {
     let mut objects = Vec::new();
-    for document in unstructured::codec::parse_yaml_documents(&daemon::text::decode(content)?)? {
+    for document in unstructured::codec::parse_yaml_documents(&config_files::text::decode(content)?)? {
         let is_list = document["kind"].as_str().is_some_and(|kind| kind.ends_with("List"));
         match document["items"].as_array() {
             Some(items) if is_list => objects.extend(items.iter().cloned()),

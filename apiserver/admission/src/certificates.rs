@@ -5,7 +5,7 @@ use access::authz::{APISERVERS, SUPERUSERS};
 use api::{At, Error, FieldError, GroupKind};
 use async_trait::async_trait;
 use base64::Engine as _;
-use daemon::tls::CertificateIdentity;
+use mutual_tls::CertificateIdentity;
 use registry::admission::{AdmissionOperation, AdmissionRequest};
 use serde_json::Value;
 use types::access::{Authorizer, RequestAttributes};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use types::field::{list, text};
@@ -108,12 +108,12 @@ pub(super) fn settings<T: DeserializeOwned + Default>(config: &Value, kinds: &[&
         Some(Value::String(kind)) if !kinds.contains(&&*kind) => {
             Err(format!("kind: expected {}, found {kind:?}", kinds.join(" or ")))
         }
-        _ => daemon::config::deserialize_strict(Value::Object(config)),
+        _ => config_files::deserialize_strict(Value::Object(config)),
     }
 }
 
 fn load(path: &Path) -> Result<Value, ConfigError> {
-    let text = daemon::text::read(path).map_err(|source| ConfigError::Read {
+    let text = config_files::text::read(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,
     })?;

@@ -66,7 +66,7 @@ use std::time::Instant;
 use access::authz::Authorizers;
 use api::Error;
 use async_trait::async_trait;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use registry::admission::{Admission, AdmissionOperation, AdmissionRequest, AdmissionReservation};
 use registry::catalog::CustomKindCatalog;
 use serde_json::Value;

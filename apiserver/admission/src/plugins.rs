@@ -1,6 +1,6 @@
 //! The table of all plugins, in the order in which they run. Source: `pkg/kubeapiserver/options/plugins.go`.
 
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use serde_json::Value;
 
 use super::config::AdmissionConfig;

@@ -146,7 +146,7 @@ fn read(directory: &Path) -> Result<Files, String> {
         let path = entry.map_err(|error| failed(directory, error))?.path();
         let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
         if matches!(extension.to_str(), Some("yaml" | "yml" | "json")) && !path.is_dir() {
-            let text = daemon::text::read(&path).map_err(|error| failed(&path, error))?;
+            let text = config_files::text::read(&path).map_err(|error| failed(&path, error))?;
             files.push((path, text));
         }
     }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use daemon::tls::ClientStream;
 use futures_util::future::BoxFuture;
 use http::Uri;
 use http_client::proxy::WebProxy;
@@ -15,6 +14,7 @@ use http_client::request_first::RequestFirstStream;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
+use mutual_tls::ClientStream;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use http::{HeaderMap, HeaderValue, header};
 use serde::Deserialize;
 use types::header_values;
@@ -87,7 +87,7 @@ impl KubeconfigClient {
             path: path.to_owned(),
             what,
         };
-        let text = daemon::text::read(path).map_err(|source| ConfigError::Read {
+        let text = config_files::text::read(path).map_err(|source| ConfigError::Read {
             path: path.to_owned(),
             source,
         })?;
@@ -127,7 +127,7 @@ impl KubeconfigClient {
 async fn read_token(path: &Path) -> Result<HeaderValue, CallError> {
     let refused = |why: &dyn std::fmt::Display| CallError::Request(format!("{}: {why}", path.display()));
     let bytes = tokio::fs::read(path).await.map_err(|e| refused(&e))?;
-    let text = daemon::text::decode(&bytes).map_err(|e| refused(&e))?;
+    let text = config_files::text::decode(&bytes).map_err(|e| refused(&e))?;
     bearer(text.trim()).map_err(|e| refused(&e))
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use http::Uri;
 use rustls::ClientConfig;
 use serde::Deserialize;
@@ -47,7 +47,7 @@ impl EgressSelector {
     ///
     /// One line with the file, the key and the problem.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let file: SelectorFile = daemon::config::load_any_version(path, &VERSIONS, "EgressSelectorConfiguration")?;
+        let file: SelectorFile = config_files::load_any_version(path, &VERSIONS, "EgressSelectorConfiguration")?;
         file.check().map_err(|what| ConfigError::Content {
             path: path.to_owned(),
             what,
@@ -220,7 +220,7 @@ mod tests {
                 {"name": "controlplane", "connection": {"proxyProtocol": "Direct"}},
                 {"name": name, "connection": {"proxyProtocol": protocol, "transport": transport}},
             ]});
-            let file: SelectorFile = daemon::config::deserialize_strict(file).unwrap();
+            let file: SelectorFile = config_files::deserialize_strict(file).unwrap();
             let error = file.check().err().unwrap_or_default();
             let key = error.trim_start_matches("egressSelections[1].").split(':').next();
             assert_eq!(key, Some(expected), "{name} {protocol}: {error}");

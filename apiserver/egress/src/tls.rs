@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use daemon::file_watch::FileStamps;
-use daemon::tls::insecure::AcceptAnyServerVerifier;
+use mutual_tls::insecure::AcceptAnyServerVerifier;
 use parking_lot::Mutex;
 pub use rustls::ClientConfig;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -41,7 +41,7 @@ fn provider() -> Arc<CryptoProvider> {
 /// I/O errors.
 pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
     let bytes = std::fs::read(path)?;
-    let text = daemon::text::decode(&bytes).map(|text| text.into_owned().into_bytes());
+    let text = config_files::text::decode(&bytes).map(|text| text.into_owned().into_bytes());
     Ok(text.unwrap_or(bytes))
 }
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use daemon::coalesce::CoalescingClientStream;
-use daemon::tls::ClientStream;
 use futures_util::{Stream, StreamExt, stream};
+use http_server::coalesce::CoalescingClientStream;
 use hyper_util::rt::TokioIo;
+use mutual_tls::ClientStream;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };

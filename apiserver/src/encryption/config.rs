@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use daemon::file_watch::FileStamps;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
@@ -168,7 +168,7 @@ fn generated(path: &Path) -> Result<Arc<dyn KeyProvider>, ConfigError> {
         create(path, &STANDARD.encode(secret)).map_err(failed)?;
         tracing::info!(path = %path.display(), "generated the encryption key for Secrets: back it up, they cannot be recovered without it");
     }
-    let text = daemon::text::read(path).map_err(failed)?;
+    let text = config_files::text::read(path).map_err(failed)?;
     let secret = STANDARD.decode(text.trim()).ok();
     let provider = secret.and_then(|secret| SecretBox::new(GENERATED, &secret));
     let provider = provider.ok_or_else(|| ConfigError::Content {
@@ -246,8 +246,7 @@ struct KmsFile {
 ///
 /// A one-line message with the file, the key and the expected value; it never includes a secret.
 pub(crate) fn load(path: &Path) -> Result<EncryptionConfig, ConfigError> {
-    let file: EncryptionConfigFile =
-        daemon::config::load(path, "apiserver.config.k8s.io/v1", "EncryptionConfiguration")?;
+    let file: EncryptionConfigFile = config_files::load(path, "apiserver.config.k8s.io/v1", "EncryptionConfiguration")?;
     file.check().map_err(|what| ConfigError::Content {
         path: path.to_owned(),
         what,

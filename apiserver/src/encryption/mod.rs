@@ -37,7 +37,7 @@ const NONCE_LEN: usize = 12;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EncryptionError {
     #[error(transparent)]
-    Config(#[from] daemon::config::ConfigError),
+    Config(#[from] config_files::ConfigError),
     #[error("encryption provider {provider}: {why}")]
     Provider {
         /// Kind and name.

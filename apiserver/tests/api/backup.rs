@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use ::http::{Method, StatusCode};
-use daemon::tls::ClientTls;
 use kube_apiserver::config::Config;
+use mutual_tls::ClientTls;
 use prost::Message;
 use proto::backup::TakeRequest;
 use proto::backup::backup_client::BackupClient;

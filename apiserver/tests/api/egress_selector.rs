@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use daemon::Shutdown;
-use daemon::tls::{ClientAuth, ServerTls};
 use http::Method;
 use http_body_util::BodyExt;
+use mutual_tls::{ClientAuth, ServerTls};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UnixListener};

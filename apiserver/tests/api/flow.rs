@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use ::http::{Method, StatusCode};
 use bytes::Bytes;
-use daemon::tls::ClientTls;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use mutual_tls::ClientTls;
 use serde_json::{Value, json};
 use testing::Wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use ::api::core::v1::Namespace;
 use ::http::{Method, Request, StatusCode};
-use daemon::tls::{ClientTls, TlsFiles};
 use egress::Egress;
 use egress::tls::{ClientIdentity, TrustRoots};
+use mutual_tls::{ClientTls, TlsFiles};
 use rcgen::{CertificateParams, SanType};
 use serde_json::json;
 use store::MemoryStore;

@@ -3,9 +3,9 @@
 use ::http::{Method, StatusCode};
 use bytes::Bytes;
 use daemon::Shutdown;
-use daemon::http::ServerLimits;
-use daemon::tls::{ClientAuth, ServerTls};
+use http_server::ServerLimits;
 use jiff::Timestamp;
+use mutual_tls::{ClientAuth, ServerTls};
 use proto::node::exec_input::Input;
 use proto::node::exec_output::Output;
 use proto::node::node_server::{Node, NodeServer};
@@ -125,7 +125,7 @@ pub fn kubelet(server: &TestApiServer, shutdown: &Shutdown) -> u16 {
     let port = listener.local_addr().unwrap().port();
     let tls = ServerTls::load(files, ClientAuth::Requested).unwrap();
     let service = NodeServer::new(EchoKubelet);
-    tokio::spawn(daemon::http::serve(
+    tokio::spawn(http_server::serve(
         listener,
         tls.config(&["h2"]).unwrap(),
         ServerLimits::default(),

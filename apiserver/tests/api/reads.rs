@@ -8,7 +8,7 @@ use ::http::{Method, StatusCode};
 use api::At;
 use base64::Engine as _;
 use bytes::Bytes;
-use daemon::tls::ClientTls;
+use mutual_tls::ClientTls;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use ::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use daemon::Shutdown;
-use daemon::http::ServerLimits;
-use daemon::tls::{ClientAuth, ServerTls};
 use http_body_util::{BodyExt, Full};
+use http_server::ServerLimits;
 use hyper::body::Incoming;
+use mutual_tls::{ClientAuth, ServerTls};
 use serde_json::{Value, json};
 
 use crate::TestPki;
@@ -31,7 +31,7 @@ impl FakeHttpsServer {
         let tls = ServerTls::load(files, ClientAuth::Requested).unwrap();
         let shutdown = Shutdown::new();
         let respond = Arc::new(respond);
-        tokio::spawn(daemon::http::serve(
+        tokio::spawn(http_server::serve(
             listener,
             tls.config(&["http/1.1"]).unwrap(),
             ServerLimits::default(),

@@ -1,8 +1,8 @@
 //! Logs, commands and ports over WebSocket, with the tests' kubelet behind the server.
 
 use daemon::Shutdown;
-use daemon::tls::ClientTls;
 use futures_util::{SinkExt, StreamExt};
+use mutual_tls::ClientTls;
 use serde_json::Value;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;

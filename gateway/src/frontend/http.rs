@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daemon::Shutdown;
-use daemon::coalesce::{CoalescingPoller, CoalescingStream};
 use http::header::{ALT_SVC, CONNECTION, HeaderValue};
 use http::{Request, StatusCode};
+use http_server::coalesce::{CoalescingPoller, CoalescingStream};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -148,7 +148,7 @@ async fn serve_http2(stream: impl AsyncStream + 'static, client: Arc<ClientConne
     });
     let stream = CoalescingStream::new(stream);
     let mut poller = CoalescingPoller::new(stream.clone());
-    let builder = daemon::http::http2_server(poller.executor(), MAX_CONCURRENT_STREAMS, MAX_HEADER_BYTES);
+    let builder = http_server::http2_server(poller.executor(), MAX_CONCURRENT_STREAMS, MAX_HEADER_BYTES);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
         outcome = poll_fn(|cx| poller.poll(connection.as_mut(), cx)) => return Ok(outcome?),

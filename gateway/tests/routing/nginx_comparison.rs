@@ -127,7 +127,7 @@ pub fn tls_client(protocol: &str) -> rustls::ClientConfig {
         .unwrap()
         .dangerous();
     let mut config = builder
-        .with_custom_certificate_verifier(daemon::tls::insecure::AcceptAnyServerVerifier::verifier())
+        .with_custom_certificate_verifier(mutual_tls::insecure::AcceptAnyServerVerifier::verifier())
         .with_no_client_auth();
     config.alpn_protocols = vec![protocol.into()];
     config

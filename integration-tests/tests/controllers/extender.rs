@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use daemon::Shutdown;
-use daemon::http::{ServerLimits, serve};
-use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
+use http_server::{ServerLimits, serve};
 use hyper::body::Incoming;
 use integration_tests::{ControlPlane, Kubectl, eventually};
+use mutual_tls::{ClientAuth, ServerTls, TlsFiles};
 use serde_json::{Value, json};
 
 use super::wait_for_field;

@@ -1,6 +1,6 @@
 //! The files of `--config-dir`, each merged into the configuration before it.
 
-use daemon::config::{ConfigError, load_document};
+use config_files::{ConfigError, load_document};
 use serde_json::{Map, Value};
 use std::path::Path;
 

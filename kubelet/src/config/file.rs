@@ -3,7 +3,7 @@
 use super::duration;
 use super::override_flags::OverrideFlags;
 use super::{restrictions, unsupported};
-use daemon::config::{ConfigError, deserialize_lenient, remove_nulls};
+use config_files::{ConfigError, deserialize_lenient, remove_nulls};
 use jiff::SignedDuration;
 use kubelet_base::runtime::driver::CgroupDriver;
 use serde::{Deserialize, Serialize};
@@ -416,7 +416,7 @@ impl KubeletConfiguration {
         flags: &OverrideFlags,
     ) -> Result<(Self, ConfigProblems), ConfigError> {
         let mut document = match path {
-            Some(path) => daemon::config::load_document(path, API_VERSION, KIND)?,
+            Some(path) => config_files::load_document(path, API_VERSION, KIND)?,
             None => Map::new(),
         };
         if let Some(directory) = drop_ins {

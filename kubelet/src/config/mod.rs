@@ -11,7 +11,7 @@ mod unsupported;
 
 use crate::eviction::EvictionConfig;
 use crate::gc;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use jiff::SignedDuration;
 use kubelet_base::cpus;
 use kubelet_base::threshold;
@@ -682,7 +682,7 @@ volumePluginDir: /usr/libexec/kubernetes/kubelet-plugins/volume/exec/
             "registerWithTaints": [{"key": "a", "effect": "NoSchedule"}], "nodeStatusUpdateFrequency": "10s",
             "systemReserved": {"cpu": "100m"}, "evictionHard": {"memory.available": "100Mi"}, "imageGCHighThresholdPercent": 85,
         });
-        let refused = daemon::config::testing::read_invalid_documents(&sample, |file| {
+        let refused = config_files::testing::read_invalid_documents(&sample, |file| {
             let flags: Flags = clap::Parser::try_parse_from([
                 "kubelet".as_ref(),
                 "--hostname-override=n1".as_ref(),

@@ -3,7 +3,7 @@
 
 use super::file::KubeletConfiguration;
 use super::unsupported;
-use daemon::config::deserialize_lenient;
+use config_files::deserialize_lenient;
 use serde_json::{Map, Value};
 
 #[derive(Clone, Copy, Debug)]

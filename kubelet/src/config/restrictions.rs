@@ -15,7 +15,7 @@ struct Restriction {
 }
 
 fn restriction(key: &str, value: &Value) -> Option<Restriction> {
-    let is_tls_option = |version, suites: &[String]| daemon::tls::TlsOptions::new(version, suites).is_ok();
+    let is_tls_option = |version, suites: &[String]| mutual_tls::TlsOptions::new(version, suites).is_ok();
     Some(match key {
         "enableDebuggingHandlers" | "enableServer" | "failCgroupV1" | "failSwapOn" => Restriction {
             expected: "true or false",

@@ -3,7 +3,7 @@
 use crate::config::{KubeletConfiguration, KubeletSettings};
 use api::core::v1::NodeSystemInfo;
 use api::quantity::Quantity;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use kubelet_base::file_system::FsSpace;
 use kubelet_base::pinning::topology::huge_pages;
 use kubelet_base::runtime::resources::ResourceList;

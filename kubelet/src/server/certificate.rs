@@ -43,7 +43,7 @@ fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use daemon::tls::{ClientAuth, ServerTls, TlsFiles};
+    use mutual_tls::{ClientAuth, ServerTls, TlsFiles};
 
     #[test]
     fn certificate_is_generated_once_and_usable() -> anyhow::Result<()> {

@@ -22,10 +22,10 @@ use bytes::Bytes;
 use client::Client;
 use client::reviews::ApiReviewer;
 use daemon::Shutdown;
-use daemon::access::{API_SERVERS_GROUP, AccessTarget, CachingReviewer, EndpointAuthorizer, ReviewCacheTtls};
-use daemon::http::{AdminServer, ServerLimits, TlsPeer};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
+use http_server::access::{API_SERVERS_GROUP, AccessTarget, CachingReviewer, EndpointAuthorizer, ReviewCacheTtls};
+use http_server::{AdminServer, ServerLimits, TlsPeer};
 use hyper::body::Incoming;
 use kubelet_volumes::moves;
 use proto::node::node_server::NodeServer;
@@ -77,7 +77,7 @@ pub(crate) async fn serve(
         let (admin, node) = (admin.clone(), node.clone());
         async move { Ok::<_, Infallible>(handle_request(request, &admin, node).await) }
     };
-    daemon::http::serve(listener, config, limits, shutdown, service).await?;
+    http_server::serve(listener, config, limits, shutdown, service).await?;
     Ok(())
 }
 
@@ -118,7 +118,7 @@ async fn handle_request(request: Request<Incoming>, admin: &AdminServer, node: A
 /// The endpoints that need authorization. `/readyz` does so only with its details.
 const ENDPOINTS: [&str; 13] = [
     "/configz",
-    daemon::http::TASKS_PATH,
+    http_server::TASKS_PATH,
     "/metrics",
     "/metrics/cadvisor",
     "/metrics/probes",
@@ -169,8 +169,8 @@ async fn serve_endpoint(request: Request<Incoming>, admin: &AdminServer, node: &
     if parts.method != method {
         return refuse(StatusCode::METHOD_NOT_ALLOWED, "method not allowed\n");
     }
-    if let Some(page) = daemon::zpages::respond(path, daemon::http::accept(&parts.headers)) {
-        return daemon::http::page_response(page);
+    if let Some(page) = daemon::zpages::respond(path, http_server::accept(&parts.headers)) {
+        return http_server::page_response(page);
     }
     let path_and_query = parts.uri.path_and_query().map_or(path, |path| path.as_str());
     let rendered = match checkpoint {

@@ -6,13 +6,14 @@ use super::{attributes, container_logs, debugging, endpoints, reachability};
 use crate::node::machine_info::system_info;
 use crate::stats::{StatsDetail, StatsProvider, StatsSnapshot};
 use crate::streams::{self, StreamDeps};
-use daemon::http::AdminServer;
-use daemon::tls::ClientTls;
+use daemon::health::CertificateValidity as _;
 use futures_util::stream::BoxStream;
 use http_body_util::BodyExt as _;
+use http_server::AdminServer;
 use kubelet_base::file_system::FsSpace;
 use kubelet_base::metrics::Metrics;
 use kubelet_volumes::NodeVolumes;
+use mutual_tls::ClientTls;
 use proto::node;
 use proto::node::node_server::Node;
 use std::sync::Arc;
@@ -175,7 +176,7 @@ impl NodeService {
                 text.extend_from_slice(volumes.as_bytes());
                 return Ok((200, prometheus(), text));
             }
-            daemon::http::TASKS_PATH => return Ok((200, plain(), daemon::tasks::debug_page().into_bytes())),
+            http_server::TASKS_PATH => return Ok((200, plain(), daemon::tasks::debug_page().into_bytes())),
             "/metrics/probes" => {
                 let text = daemon::metrics::render(&self.metrics.probes.registry);
                 return Ok((200, prometheus(), text));

@@ -5,12 +5,12 @@ use crate::rotation::CertificateRotator;
 use crate::server::{self, certificate};
 use api::features::Feature;
 use client::Client;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use daemon::health::HealthScope;
-use daemon::http::AdminServer;
 use daemon::tasks;
-use daemon::tls::{ClientAuth, ServerTls, TlsFiles, TlsOptions};
+use http_server::AdminServer;
 use kubelet_base::runtime::relist::Relister;
+use mutual_tls::{ClientAuth, ServerTls, TlsFiles, TlsOptions};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use config_files::ConfigError;
 use daemon::Shutdown;
-use daemon::config::ConfigError;
 use daemon::health::{ApiActivity, DaemonStatus};
-use daemon::tls::{ClientStream, ClientTls, ServerTls};
 use hyper_util::rt::TokioIo;
+use mutual_tls::{ClientStream, ClientTls, ServerTls};
 use proto::cluster::cluster_client::ClusterClient;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
@@ -96,7 +96,7 @@ impl Config {
         DaemonStatus {
             api: Some(client.activity.clone()),
             client_tls: self.tls.clone(),
-            serving_tls,
+            serving_tls: serving_tls.map(|tls| tls as _),
         }
     }
 }

@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use daemon::config::{ConfigError, deserialize_strict, load_value};
-use daemon::tls::{ClientTls, TlsFiles};
+use config_files::{ConfigError, deserialize_strict, load_value};
+use mutual_tls::{ClientTls, TlsFiles};
 use serde::Deserialize;
 use serde_json::Value;
 

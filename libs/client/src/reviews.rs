@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::authentication::v1::{TokenReview, TokenReviewSpec};
 use api::authorization::v1::{NonResourceAttributes, ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
-use daemon::access::{
+use http_server::access::{
     AccessReviewer, AccessTarget, CachingReviewer, EndpointAuthorizer, ReviewCacheTtls, ReviewError, UserInfo,
 };
 use tonic::async_trait;

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::process::ExitCode;
 
-use crate::config::ConfigError;
 use crate::journal::{self, JournalWriter};
 use crate::watchdog::{self, WATCHDOG};
 use crate::{Shutdown, notify, open_files, zpages};
+use config_files::ConfigError;
 
 /// Logging options.
 #[derive(clap::Args, Clone, Debug, Default)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use features::{GateError, Settings};
 
-use crate::config::ConfigError;
+use config_files::ConfigError;
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct FeatureOptions {

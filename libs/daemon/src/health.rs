@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use activity::{ApiActivity, InformerActivity};
 pub use plans::PlanLog;
-pub use status::DaemonStatus;
+pub use status::{CertificateValidity, DaemonStatus};
 
 /// The message of an API server's 503 before it has started. It has not carried out the request.
 pub const STARTING_MESSAGE: &str = "the server is starting";

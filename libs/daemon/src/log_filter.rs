@@ -1,7 +1,12 @@
 //! A log target begins with the name of its crate, but released `RUST_LOG` filters name modules by their program.
 
 /// A prefix of targets in a filter, and the prefixes that those modules can have in other crates.
-const PREFIXES: [(&str, &[&str]); 4] = [
+const PREFIXES: [(&str, &[&str]); 9] = [
+    ("daemon=", &["config_files=", "http_server=", "mutual_tls="]),
+    ("daemon::access", &["http_server::access"]),
+    ("daemon::config", &["config_files"]),
+    ("daemon::http", &["http_server"]),
+    ("daemon::tls", &["mutual_tls"]),
     ("webproxy", &["http_client::proxy"]),
     ("kubelet::", &["kubelet_", "kubelet_base::", "kubelet_pods::"]),
     (
@@ -44,6 +49,8 @@ mod tests {
     #[test]
     fn module_is_selected_in_whichever_crate_holds_it() {
         for (module, selected, other) in [
+            ("daemon", "http_server::access", "client"),
+            ("daemon::tls", "mutual_tls", "http_server"),
             ("webproxy", "http_client::proxy", "http_client::system_cas"),
             ("kubelet", "kubelet_volumes::csi", "client"),
             ("kubelet::gc", "kubelet::gc", "kubelet_pods"),

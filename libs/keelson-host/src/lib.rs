@@ -18,6 +18,6 @@ mod tests {
     #[test]
     fn client_and_daemon_spell_the_shared_names_alike() {
         assert_eq!(client::PROBLEM_ANNOTATION, names::PROBLEM_ANNOTATION);
-        assert_eq!(daemon::access::API_SERVERS_GROUP, names::API_SERVERS_GROUP);
+        assert_eq!(http_server::access::API_SERVERS_GROUP, names::API_SERVERS_GROUP);
     }
 }

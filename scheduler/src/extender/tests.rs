@@ -84,8 +84,8 @@ fn invalid_certificates_are_reported() {
 
 #[tokio::test]
 async fn renewed_client_certificate_is_presented() {
-    use daemon::http::{ServerLimits, TlsPeer};
-    use daemon::tls::{CertificateIdentity, ClientAuth, ServerTls, TlsFiles};
+    use http_server::{ServerLimits, TlsPeer};
+    use mutual_tls::{CertificateIdentity, ClientAuth, ServerTls, TlsFiles};
 
     let directory = tempfile::tempdir().unwrap();
     let files = TlsFiles {
@@ -112,7 +112,7 @@ async fn renewed_client_certificate_is_presented() {
             .user;
         Ok(Response::new(Full::<Bytes>::from(json!(user).to_string())))
     };
-    tokio::spawn(daemon::http::serve(
+    tokio::spawn(http_server::serve(
         listener,
         tls.config(&[]).unwrap(),
         ServerLimits::default(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::core::v1::{NodeAffinity, NodeSelectorTerm, PreferredSchedulingTerm, TopologySpreadConstraint};
-use daemon::config::deserialize_strict;
+use config_files::deserialize_strict;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use config_files::{ConfigError, parse_duration_flag};
 use daemon::Shutdown;
-use daemon::config::{ConfigError, parse_duration_flag};
 use egress::Egress;
 use egress::kubeconfig::KubeconfigClient;
 

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use types::access::{RequestAttributes, UserInfo};
@@ -84,7 +84,7 @@ impl AuditPolicy {
     ///
     /// A one-line message with the file name and the problem.
     pub(crate) fn load(path: &Path) -> Result<AuditPolicy, ConfigError> {
-        let policy: AuditPolicy = daemon::config::load(path, "audit.k8s.io/v1", "Policy")?;
+        let policy: AuditPolicy = config_files::load(path, "audit.k8s.io/v1", "Policy")?;
         policy.check().map_err(|what| ConfigError::Content {
             path: path.to_owned(),
             what,

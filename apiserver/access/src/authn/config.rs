@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use cel::Type;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use egress::tls::read_pem;
 use serde::Deserialize;
 
@@ -207,7 +207,7 @@ impl AuthenticationConfig {
     /// A one-line message with the file, the key and the problem.
     pub(crate) fn load(path: &Path) -> Result<Self, ConfigError> {
         let file: AuthenticationConfigFile =
-            daemon::config::load_any_version(path, &VERSIONS, "AuthenticationConfiguration")?;
+            config_files::load_any_version(path, &VERSIONS, "AuthenticationConfiguration")?;
         file.check().map_err(|what| ConfigError::Content {
             path: path.to_owned(),
             what,

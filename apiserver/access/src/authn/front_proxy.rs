@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::Error;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use daemon::file_watch::FileStamps;
 use egress::tls::read_pem;
 use http::{HeaderMap, HeaderName};
@@ -163,7 +163,7 @@ impl FrontProxy {
             tracing::debug!(%error, "front proxy headers without a front proxy certificate");
             return false;
         }
-        let Some(identity) = daemon::tls::CertificateIdentity::from_certificate(leaf) else {
+        let Some(identity) = mutual_tls::CertificateIdentity::from_certificate(leaf) else {
             return false;
         };
         let allowed = self.names.is_empty() || self.names.contains(&identity.user);

@@ -256,7 +256,7 @@ impl JwtSigner {
     /// # Errors
     /// [`JwtError::Key`].
     pub fn from_pem(pem: &[u8]) -> Result<JwtSigner, JwtError> {
-        let key = daemon::pem::to_pkcs8(&daemon::pem::key(pem).map_err(|_| JwtError::Key)?);
+        let key = config_files::pem::to_pkcs8(&config_files::pem::key(pem).map_err(|_| JwtError::Key)?);
         let random = SystemRandom::new();
         let pair = match EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &key, &random) {
             Ok(pair) => SigningKeyPair::Ec(pair),

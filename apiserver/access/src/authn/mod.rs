@@ -24,10 +24,10 @@ use std::time::{Duration, Instant};
 
 use api::Error;
 use async_trait::async_trait;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use daemon::metrics::RegistryExt;
-use daemon::tls::ServerTls;
 use jiff::Timestamp;
+use mutual_tls::ServerTls;
 use parking_lot::Mutex;
 use prometheus::{Histogram, Registry};
 use rustls_pki_types::CertificateDer;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use serde::Deserialize;
 use serde_json::Value;
 use types::access::{AuthorizationDecision, RequestAttributes, UserInfo};
@@ -115,7 +115,7 @@ impl AbacAuthorizer {
     ///
     /// A one-line message with the file, the line and the problem.
     pub(crate) fn load(path: &Path) -> Result<AbacAuthorizer, ConfigError> {
-        let text = daemon::text::read(path).map_err(|source| ConfigError::Read {
+        let text = config_files::text::read(path).map_err(|source| ConfigError::Read {
             path: path.to_owned(),
             source,
         })?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cel::Type;
-use daemon::config::{ConfigError, load_any_version, parse_duration_flag};
+use config_files::{ConfigError, load_any_version, parse_duration_flag};
 use daemon::{Shutdown, file_watch};
 use egress::Egress;
 use egress::kubeconfig::KubeconfigClient;

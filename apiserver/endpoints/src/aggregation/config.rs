@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use access::authn::front_proxy::RequestHeaderConfig;
 use access::settings::AuthenticationSettings;
 use api::features::Feature;
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use egress::tls::read_pem;
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Error;
-use daemon::http::TlsPeer;
 use diagnosis::{Check, Get, Permit, ReadError, Scope, Source};
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body_util::BodyExt;
+use http_server::TlsPeer;
 use jiff::Timestamp;
 use tokio::sync::Semaphore;
 use types::access::UserInfo;

@@ -9,11 +9,11 @@ use access::audit::policy::AuditLevel;
 use access::audit::{AuditRecord, MAX_OBJECT, RequestStart};
 use api::{Error, codec};
 use bytes::Bytes;
-use daemon::http::TlsPeer;
 use futures_util::{FutureExt, StreamExt, stream};
 use http::{HeaderName, StatusCode, header};
 use http_body::Frame;
 use http_body_util::BodyExt;
+use http_server::TlsPeer;
 use serde_json::Value;
 use types::header_values::get_lossy;
 

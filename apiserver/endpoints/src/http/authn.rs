@@ -7,7 +7,7 @@ use access::audit;
 use access::authn::impersonate::impersonate;
 use access::authn::websocket;
 use api::Error;
-use daemon::http::TlsPeer;
+use http_server::TlsPeer;
 use types::access::{Credentials, UserInfo};
 
 use super::ServerState;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use access::authz::APISERVERS;
 use api::{Error, GroupResource};
-use daemon::http::TlsPeer;
+use http_server::TlsPeer;
 
 use super::ServerState;
 use super::body::{Request, Response};

@@ -187,7 +187,8 @@ fn strip_bom(body: Bytes) -> Result<Bytes, Error> {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0xef, 0xbb, 0xbf, ..] => {}
         _ => return Ok(body),
     }
-    let text = daemon::text::decode(&body).map_err(|error| Error::bad_request(format!("the request body: {error}")))?;
+    let text =
+        config_files::text::decode(&body).map_err(|error| Error::bad_request(format!("the request body: {error}")))?;
     Ok(text.into_owned().into())
 }
 

@@ -35,8 +35,8 @@ pub(crate) async fn handle(state: &Arc<ServerState>, request: &Request) -> Resul
         return Err(Error::no_such_method());
     }
     let headers = request.headers();
-    if let Some(page) = daemon::zpages::respond(path, daemon::http::accept(headers)) {
-        return Ok(daemon::http::page_response::<Vec<u8>>(page).map(full));
+    if let Some(page) = daemon::zpages::respond(path, http_server::accept(headers)) {
+        return Ok(http_server::page_response::<Vec<u8>>(page).map(full));
     }
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     let kinds = || state.registry.kinds();

@@ -34,7 +34,7 @@ impl AcmeHttpClient {
     pub(crate) fn new(settings: &AcmeSettings, proxy: ProxyConnector) -> Result<Self, String> {
         let mut roots = system_roots();
         if !settings.authorities.is_empty() {
-            for certificate in daemon::pem::certificates(settings.authorities.as_bytes())? {
+            for certificate in config_files::pem::certificates(settings.authorities.as_bytes())? {
                 roots.add(certificate).map_err(|error| format!("ca.crt: {error}"))?;
             }
         }

@@ -216,7 +216,7 @@ impl CertificateSummary {
 
     /// Parses the first certificate in PEM data.
     pub(crate) fn from_pem(pem: &[u8]) -> Option<Self> {
-        let all = daemon::pem::certificates(pem).ok()?;
+        let all = config_files::pem::certificates(pem).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(all.first()?).ok()?;
         let extensions = parsed.extensions().iter().map(|extension| extension.parsed_extension());
         let names = extensions.filter_map(|extension| match extension {

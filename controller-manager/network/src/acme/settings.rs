@@ -88,7 +88,7 @@ impl AcmeSettings {
         };
         let authorities = entries.remove("ca.crt").unwrap_or_default().to_owned();
         if !authorities.is_empty() {
-            daemon::pem::certificates(authorities.as_bytes()).map_err(|error| format!("ca.crt: {error}"))?;
+            config_files::pem::certificates(authorities.as_bytes()).map_err(|error| format!("ca.crt: {error}"))?;
         }
         let profile = entries.remove("profile").map(str::to_owned);
         if let Some(key) = entries.keys().next() {

@@ -96,7 +96,7 @@ impl SigningCa {
                 x509_parser::extensions::ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
                 _ => None,
             });
-        let key = daemon::pem::to_pkcs8(&daemon::pem::key(key).map_err(Error::Der)?);
+        let key = config_files::pem::to_pkcs8(&config_files::pem::key(key).map_err(Error::Der)?);
         let rng = SystemRandom::new();
         let key = match EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &key, &rng) {
             Ok(key) => CaPrivateKey::Ecdsa(key),

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 
 use api::certificates::v1::CertificateSigningRequest;
 use api::names::dns1123_subdomain;
-use daemon::tls::CertificateIdentity;
 use keelson_api::names::{
     AGENT_USER_PREFIX, AGENTS_GROUP, API_SERVERS_GROUP, CONTROL_PLANE_AGENTS_GROUP, GATEWAYS_GROUP,
 };
+use mutual_tls::CertificateIdentity;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::cri_attributes::ParsedCriAttribute;
 use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};

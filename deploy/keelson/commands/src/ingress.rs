@@ -49,7 +49,7 @@ pub fn run(command: IngressCommand) -> Result<()> {
         files => {
             let mut all = Vec::new();
             for file in files {
-                let text = daemon::text::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+                let text = config_files::text::read(file).with_context(|| format!("cannot read {}", file.display()))?;
                 let documents = unstructured::codec::parse_yaml_documents(&text)
                     .with_context(|| format!("{} is not valid YAML", file.display()))?;
                 let (ingresses, others): (Vec<_>, Vec<_>) =
@@ -207,7 +207,7 @@ fn has_unsupported_key(secret: &Value) -> bool {
     let pem = Secret::from_value(secret.clone())
         .ok()
         .and_then(|secret| secret.data?.remove("tls.key"));
-    let key = pem.and_then(|pem| daemon::pem::key(&pem.0).ok());
+    let key = pem.and_then(|pem| config_files::pem::key(&pem.0).ok());
     key.is_some_and(|key| rustls::crypto::ring::sign::any_supported_type(&key).is_err())
 }
 

@@ -362,7 +362,7 @@ async fn report_dra_authorization(nodes: &NodeList) {
     let Ok(Some(namespace)) = namespace.await else {
         return;
     };
-    let flags = daemon::text::read(&Path::new(CONFIG_DIR).join("kube-apiserver.env")).unwrap_or_default();
+    let flags = config_files::text::read(&Path::new(CONFIG_DIR).join("kube-apiserver.env")).unwrap_or_default();
     let is_gate_named = flags.contains("DRAResourceClaimGranularStatusAuthorization=");
     if !is_gate_named && !namespace.annotations().contains_key(ENFORCE_DRA_AUTHORIZATION) {
         let warning = format!(

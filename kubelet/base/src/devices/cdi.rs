@@ -204,7 +204,7 @@ impl CdiRegistry {
     fn load_specs(&self) -> Vec<CdiSpec> {
         let files = self.directories.iter().flat_map(|directory| spec_files(directory));
         let read = |path: PathBuf| {
-            let value = daemon::config::load_value(&path).map_err(|error| error.to_string());
+            let value = config_files::load_value(&path).map_err(|error| error.to_string());
             let specification = value.and_then(|value| {
                 serde_json::from_value(value).map_err(|error| format!("{}: {error}", path.display()))
             });

@@ -141,7 +141,7 @@ where
         });
         let (reader, writer) = stream.into_split();
         let stream = TokioIo::new(tokio::io::join(authority::rewritten(reader), writer));
-        let connection = daemon::http::http2_server(TokioExecutor::new(), MAX_STREAMS, MAX_HEADER_BYTES)
+        let connection = http_server::http2_server(TokioExecutor::new(), MAX_STREAMS, MAX_HEADER_BYTES)
             .max_frame_size(authority::MAX_FRAME)
             .serve_connection(stream, service);
         daemon::spawn(async move {

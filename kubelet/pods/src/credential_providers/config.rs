@@ -1,6 +1,6 @@
 //! The CredentialProviderConfig file.
 
-use daemon::config::{ConfigError, deserialize_lenient, load_value};
+use config_files::{ConfigError, deserialize_lenient, load_value};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 

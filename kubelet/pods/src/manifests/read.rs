@@ -2,7 +2,7 @@
 
 use api::Object as _;
 use api::core::v1::{Container, Pod, Toleration};
-use daemon::config::ConfigError;
+use config_files::ConfigError;
 use kubelet_base::pod_source;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -27,7 +27,7 @@ pub(super) enum ManifestOrigin {
 ///
 /// One line that names the file and the problem.
 pub(super) fn read(path: &Path, node: &str, origin: ManifestOrigin) -> Result<Vec<Pod>, String> {
-    let load = |kind: &str| daemon::config::load_document(path, "v1", kind);
+    let load = |kind: &str| config_files::load_document(path, "v1", kind);
     let documents = match load("Pod") {
         Err(ConfigError::Content { what, .. }) if what == r#"kind: expected Pod, found "PodList""# => {
             let mut list = load("PodList").map_err(|error| error.to_string())?;

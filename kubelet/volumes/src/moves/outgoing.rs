@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use api::Object as _;
 use api::core::v1::PersistentVolume;
 use bytes::Bytes;
-use daemon::http::{TlsPeer, text_response};
-use daemon::tls::{CertificateIdentity, ServerTls};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
+use http_server::{TlsPeer, text_response};
 use hyper::body::Incoming;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::moves::{MovePhase, MoveRequest};
+use mutual_tls::{CertificateIdentity, ServerTls};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

@@ -1,5 +1,7 @@
 //! The health checks and metrics that all daemons share.
 
+use std::fmt::Debug;
+use std::ops::Range;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -8,16 +10,21 @@ use prometheus::Registry;
 use super::metrics::StatusCollector;
 use super::verdicts::{Snapshot, Verdict};
 use super::{ApiActivity, HealthChecks, HealthScope, plans};
-use crate::tls::{ClientTls, ServerTls};
 use crate::watchdog::WATCHDOG;
+
+/// A certificate that may be replaced while the daemon runs.
+pub trait CertificateValidity: Debug + Send + Sync {
+    /// When the current certificate is valid, as Unix timestamps.
+    fn validity(&self) -> Option<Range<i64>>;
+}
 
 /// Whether a daemon does its job. Plans and stalled tasks are those of the whole process.
 #[derive(Clone, Debug)]
 pub struct DaemonStatus {
     /// `None` for kube-apiserver.
     pub api: Option<Arc<ApiActivity>>,
-    pub client_tls: Arc<ClientTls>,
-    pub serving_tls: Option<Arc<ServerTls>>,
+    pub client_tls: Arc<dyn CertificateValidity>,
+    pub serving_tls: Option<Arc<dyn CertificateValidity>>,
 }
 
 impl DaemonStatus {

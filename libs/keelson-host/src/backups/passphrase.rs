@@ -23,7 +23,7 @@ pub struct Passphrase(SecretString);
 impl Passphrase {
     /// Reads the passphrase from a one-line file.
     pub fn read(path: &Path) -> Result<Self> {
-        let text = daemon::text::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text = config_files::text::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         let line = text.trim_end_matches(['\r', '\n']);
         ensure!(
             !line.trim().is_empty() && !line.contains('\n'),

@@ -278,7 +278,7 @@ impl ApiClient {
         let mut written = self.patch(&path, &patch).await;
         if written.as_ref().is_err_and(is_not_found) {
             patch["metadata"]["name"] = name.into();
-            daemon::config::remove_nulls(&mut patch);
+            config_files::remove_nulls(&mut patch);
             written = self.create(collection, &patch).await;
         }
         written.map(drop).with_context(|| format!("cannot write {path}"))

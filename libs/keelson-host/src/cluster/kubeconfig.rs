@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
-use daemon::config::{ConfigError, load_value};
+use config_files::{ConfigError, load_value};
 use hyper::Uri;
 use kube::config::{Config, Kubeconfig, NamedContext};
 use serde::de::DeserializeOwned;

@@ -50,7 +50,7 @@ impl JoinToken {
                 .with_context(describe)?
                 .unwrap_or_default()
         } else {
-            daemon::text::read(path).with_context(describe)?
+            config_files::text::read(path).with_context(describe)?
         };
         text.parse().map_err(anyhow::Error::msg).with_context(describe)
     }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use daemon::tls::ApiServerVerifier;
 use http_body_util::combinators::BoxBody;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
@@ -19,6 +18,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use kube::client::middleware::{AuthLayer, ExtraHeadersLayer};
 use kube::client::{AuthError, ConfigExt};
+use mutual_tls::ApiServerVerifier;
 use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};

@@ -128,7 +128,7 @@ fn read_text(path: &Path) -> Result<String> {
         let mut bytes = Vec::new();
         input.take(MAX_FILE_SIZE as u64 + 1).read_to_end(&mut bytes)?;
         ensure!(bytes.len() <= MAX_FILE_SIZE, "it exceeds {} MiB", MAX_FILE_SIZE >> 20);
-        Ok(daemon::text::decode(&bytes)?.replace("\r\n", "\n"))
+        Ok(config_files::text::decode(&bytes)?.replace("\r\n", "\n"))
     };
     read().with_context(|| format!("cannot read {}", path.display()))
 }

@@ -82,7 +82,7 @@ pub(crate) fn read_all(directory: &Path) -> Result<BTreeMap<String, String>> {
     let mut texts = BTreeMap::new();
     let mut total = 0;
     for path in list(directory)? {
-        let text = read(&path).and_then(|content| Ok(daemon::text::decode(&content)?.replace("\r\n", "\n")));
+        let text = read(&path).and_then(|content| Ok(config_files::text::decode(&content)?.replace("\r\n", "\n")));
         let text = text.with_context(|| format!("cannot read {}", path.display()))?;
         total += text.len();
         ensure!(

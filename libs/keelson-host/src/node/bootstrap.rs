@@ -18,7 +18,7 @@ const REQUEST_FILE: &str = "bootstrap";
 /// Whether this host was set up as a control plane node, but has no data to start from.
 pub fn is_data_missing() -> bool {
     let (path, variable) = environment(API_SERVER);
-    let flags = daemon::text::read(Path::new(&path)).unwrap_or_default();
+    let flags = config_files::text::read(Path::new(&path)).unwrap_or_default();
     let flag = |name| arguments::get(&flags, &variable, name);
     flag("--raft-id").is_some()
         && flag("--data-dir").is_none()

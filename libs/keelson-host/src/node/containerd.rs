@@ -25,7 +25,7 @@ const DROP_IN_MARKER: &str = "# Updated by keelson; `keelson reset` restores the
 
 /// This node's cgroup driver. `kubelet` is the text of its existing KubeletConfiguration, if any.
 pub(crate) fn cgroup_driver(kubelet: &str) -> CgroupDriver {
-    let containerd = daemon::text::read(CONFIG_FILE.as_ref()).unwrap_or_default();
+    let containerd = config_files::text::read(CONFIG_FILE.as_ref()).unwrap_or_default();
     if kubelet.trim().is_empty()
         && Path::new(KUBEADM_KUBELET_CONFIG).exists()
         && let Ok(effective) = containerd_config::effective()
@@ -67,11 +67,11 @@ pub async fn update(cgroups: CgroupDriver, registries: &Registries) -> Result<()
     fs::write(UPDATE_MARKER, "").context(UPDATE_MARKER)?;
     let has_changed = configure(cgroups)? || was_interrupted;
     let main = PathBuf::from(CONFIG_FILE);
-    let mut paths = containerd_config::drop_ins(&daemon::text::read(&main)?.parse()?, &main);
+    let mut paths = containerd_config::drop_ins(&config_files::text::read(&main)?.parse()?, &main);
     paths.push(main);
     let saved = paths
         .iter()
-        .map(|path| daemon::text::read(path))
+        .map(|path| config_files::text::read(path))
         .collect::<Result<Vec<_>, _>>()?;
     let outcome = async { start(containerd_registries::repair(registries)? || has_changed).await }.await;
     if outcome.is_err() {
@@ -122,7 +122,7 @@ pub async fn import_pause_image(programs: &Path) -> Result<()> {
 /// Returns whether the configuration changed.
 fn configure(cgroups: CgroupDriver) -> Result<bool> {
     let path = Path::new(CONFIG_FILE);
-    let present = daemon::text::read(path).unwrap_or_default();
+    let present = config_files::text::read(path).unwrap_or_default();
     let defaults = containerd_config::defaults()?;
     if is_keelson_config(&present) {
         let version = edit::version(&present.parse().context(CONFIG_FILE)?);
@@ -176,7 +176,7 @@ fn merge(present: &str, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result
         return Ok(());
     }
     for file in containerd_config::drop_ins(&config, path) {
-        let mut drop_in = containerd_config::migrate(&daemon::text::read(&file)?, defaults)?;
+        let mut drop_in = containerd_config::migrate(&config_files::text::read(&file)?, defaults)?;
         if edit::configures_cri(&drop_in) {
             edit::apply(&mut drop_in, &settings);
             rewrite_drop_in(&file, &drop_in)?;
@@ -192,7 +192,7 @@ fn merge(present: &str, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result
 /// containerd 2 silently ignores the CRI settings of a drop-in that is older than the main file.
 fn migrate_drop_ins(config: &DocumentMut, defaults: &DocumentMut) -> Result<()> {
     for file in containerd_config::drop_ins(config, CONFIG_FILE.as_ref()) {
-        let text = daemon::text::read(&file)?;
+        let text = config_files::text::read(&file)?;
         let drop_in = text.parse().with_context(|| file.display().to_string())?;
         if edit::version(&drop_in) < edit::version(config) && edit::configures_cri(&drop_in) {
             rewrite_drop_in(&file, &containerd_config::migrate(&text, defaults)?)?;
@@ -202,7 +202,7 @@ fn migrate_drop_ins(config: &DocumentMut, defaults: &DocumentMut) -> Result<()> 
 }
 
 pub(super) fn rewrite_drop_in(file: &Path, drop_in: &DocumentMut) -> Result<()> {
-    if !daemon::text::read(file)?.starts_with(DROP_IN_MARKER) {
+    if !config_files::text::read(file)?.starts_with(DROP_IN_MARKER) {
         back_up(file, &unused_backup_path(file))?;
     }
     rewrite(
@@ -264,10 +264,13 @@ pub(super) fn rewrite(path: &Path, text: &str) -> Result<()> {
 }
 
 fn restore_drop_ins(path: &Path) -> Result<()> {
-    let config = daemon::text::read(path).unwrap_or_default().parse().unwrap_or_default();
+    let config = config_files::text::read(path)
+        .unwrap_or_default()
+        .parse()
+        .unwrap_or_default();
     for file in containerd_config::drop_ins(&config, path) {
         if let Some(kept) = backup_paths(&file).take_while(|name| name.exists()).last()
-            && daemon::text::read(&file)?.starts_with(DROP_IN_MARKER)
+            && config_files::text::read(&file)?.starts_with(DROP_IN_MARKER)
         {
             fs::rename(kept, &file).with_context(|| format!("cannot restore {}", file.display()))?;
         }
@@ -279,7 +282,7 @@ fn restore_drop_ins(path: &Path) -> Result<()> {
 /// changed.
 pub fn restore(root: &Path) -> Result<bool> {
     let path = root.join(CONFIG_FILE.trim_start_matches('/'));
-    if !is_keelson_config(&daemon::text::read(&path).unwrap_or_default()) {
+    if !is_keelson_config(&config_files::text::read(&path).unwrap_or_default()) {
         return Ok(false);
     }
     restore_drop_ins(&path)?;

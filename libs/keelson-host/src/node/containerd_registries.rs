@@ -53,7 +53,7 @@ pub(super) fn repair(wanted: &Registries) -> Result<bool> {
         write_converted(&serde_json::from_value(inline)?)?;
     }
     let read = |path: &Path| -> Result<DocumentMut> {
-        daemon::text::read(path)?
+        config_files::text::read(path)?
             .parse()
             .with_context(|| path.display().to_string())
     };
@@ -107,7 +107,7 @@ fn write_converted(inline: &Registries) -> Result<()> {
 /// Undoes [`write_converted`] on the host under `root`. The files may hold registry passwords.
 pub(super) fn remove_converted(root: &Path) -> Result<()> {
     let marker = format!("{CONVERTED_MARKER} {CONFIG_FILE}");
-    let is_converted = |path: &Path| daemon::text::read(path).is_ok_and(|text| text.starts_with(&marker));
+    let is_converted = |path: &Path| config_files::text::read(path).is_ok_and(|text| text.starts_with(&marker));
     let registries = fs::read_dir(root.join(HOSTS_DIR.trim_start_matches('/')));
     for registry in registries.into_iter().flatten().flatten() {
         let path = registry.path().join("hosts.toml");

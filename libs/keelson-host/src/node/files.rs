@@ -42,7 +42,7 @@ const STABILITY_PERIOD: Duration = Duration::from_secs(3);
 const API_ACCESS_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub fn read_file(path: &str) -> Result<Option<String>> {
-    match daemon::text::read(path.as_ref()) {
+    match config_files::text::read(path.as_ref()) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         text => text.map(Some).with_context(|| format!("cannot read {path}")),
     }
@@ -108,7 +108,7 @@ fn plan(machine: &NodeDescription, new: &ClusterConfig) -> Result<Vec<FileEdit>>
 }
 
 pub fn host_environment() -> HostEnvironment {
-    let kubelet = daemon::text::read(Document::Kubelet.path().as_ref()).unwrap_or_default();
+    let kubelet = config_files::text::read(Document::Kubelet.path().as_ref()).unwrap_or_default();
     HostEnvironment {
         cgroup_driver: containerd::cgroup_driver(&kubelet),
         resolv_conf: host::upstream_resolv_conf(),

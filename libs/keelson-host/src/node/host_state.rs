@@ -183,7 +183,7 @@ fn servers(root: &Path) -> Vec<SocketAddr> {
 }
 
 fn read_node(root: &Path) -> Option<NodeDescription> {
-    let read = |file: &str| daemon::text::read(&root.join("etc/kubernetes").join(file)).unwrap_or_default();
+    let read = |file: &str| config_files::text::read(&root.join("etc/kubernetes").join(file)).unwrap_or_default();
     let (kubelet, server) = (read("kubelet.env"), read("kube-apiserver.env"));
     let of_kubelet = |flag| arguments::get(&kubelet, "KUBELET_ARGS", flag);
     let of_server = |flag| arguments::get(&server, "KUBE_APISERVER_ARGS", flag);

@@ -69,7 +69,8 @@ pub fn install_daemons(daemons: &[&str]) -> Result<PathBuf> {
         if !has_packaged_unit(name, &programs) {
             let text = text.replace(UNIT_BIN_PREFIX, &format!("{}/", programs.display()));
             write(&path, &text)?;
-        } else if daemon::text::read(&path).is_ok_and(|text| text.contains(&format!("ExecStart={INSTALL_DIR}/"))) {
+        } else if config_files::text::read(&path).is_ok_and(|text| text.contains(&format!("ExecStart={INSTALL_DIR}/")))
+        {
             fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         }
     }

@@ -6,11 +6,11 @@ use rustls::pki_types::PrivateKeyDer;
 
 /// Rewrites a PKCS #1 key, or a SEC 1 key on the curve P-256. `None` for any other text.
 pub(super) fn to_pkcs8(pem: &str) -> Option<String> {
-    let key = daemon::pem::key(pem.as_bytes()).ok()?;
+    let key = config_files::pem::key(pem.as_bytes()).ok()?;
     if matches!(key, PrivateKeyDer::Pkcs8(_)) {
         return None;
     }
-    Some(encode_pem("PRIVATE KEY", &daemon::pem::to_pkcs8(&key)))
+    Some(encode_pem("PRIVATE KEY", &config_files::pem::to_pkcs8(&key)))
 }
 
 pub(super) fn encode_pem(label: &str, der: &[u8]) -> String {

@@ -95,8 +95,8 @@ pub fn upstream_resolv_conf() -> Option<&'static Path> {
         "/run/systemd/resolve/resolv.conf",
         "/run/NetworkManager/no-stub-resolv.conf",
     ];
-    let has_real = |path: &Path| daemon::text::read(path).is_ok_and(|text| !is_stub(&text));
-    let stub = daemon::text::read("/etc/resolv.conf".as_ref()).is_ok_and(|text| is_stub(&text));
+    let has_real = |path: &Path| config_files::text::read(path).is_ok_and(|text| !is_stub(&text));
+    let stub = config_files::text::read("/etc/resolv.conf".as_ref()).is_ok_and(|text| is_stub(&text));
     stub.then(|| real.map(Path::new).into_iter().find(|path| has_real(path)))?
 }
 

@@ -91,7 +91,7 @@ pub fn own_settings() -> Option<String> {
 
 /// The value of a flag of the daily backups.
 pub fn setting(flag: &str) -> Option<String> {
-    let settings = daemon::text::read(Path::new(ENV_FILE)).ok()?;
+    let settings = config_files::text::read(Path::new(ENV_FILE)).ok()?;
     arguments::get(&settings, ARGS_VARIABLE, flag)
 }
 
@@ -289,7 +289,7 @@ fn destination() -> String {
 fn read_settings() -> Result<Option<String>> {
     let path = Path::new(ENV_FILE);
     path.exists()
-        .then(|| daemon::text::read(path))
+        .then(|| config_files::text::read(path))
         .transpose()
         .with_context(|| format!("cannot read {ENV_FILE}"))
 }

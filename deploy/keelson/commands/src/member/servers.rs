@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use client::{Client, Config, kubeconfig};
-use daemon::tls::{ClientTls, TlsFiles};
+use mutual_tls::{ClientTls, TlsFiles};
 use proto::raft as pb;
 use proto::raft::raft_client::RaftClient;
 use tokio::time::timeout;

@@ -135,7 +135,7 @@ fn read(path: &Path) -> Result<String> {
     let describe = || format!("cannot read {}", path.display());
     let size = fs::metadata(path).with_context(describe)?.len();
     ensure!(size <= MAX_FILE_SIZE, "{} is too large: {size} bytes", path.display());
-    daemon::text::read(path).with_context(describe)
+    config_files::text::read(path).with_context(describe)
 }
 
 /// The daemon and CNI configuration files. Subdirectories, which hold keys, are skipped.

@@ -104,7 +104,7 @@ fn fetch_one(path: &Path, platform: Platform, verification: &Verification, work:
         // For other hosts, which may have a key.
         let _ = get(SIGNATURE);
     }
-    let checksums = Checksums::parse(&daemon::text::read(&work.join(CHECKSUMS))?);
+    let checksums = Checksums::parse(&config_files::text::read(&work.join(CHECKSUMS))?);
     let name = name.map_or_else(|| archive_name(&checksums, platform), Ok)?;
     let file = get(name)?;
     checksums.check(name, &file)?;
@@ -117,7 +117,7 @@ fn fetch_one(path: &Path, platform: Platform, verification: &Verification, work:
 
 /// A directory of binaries or packages may have checksums too.
 pub(crate) fn is_release_directory(path: &Path) -> bool {
-    let checksums = Checksums::parse(&daemon::text::read(&path.join(CHECKSUMS)).unwrap_or_default());
+    let checksums = Checksums::parse(&config_files::text::read(&path.join(CHECKSUMS)).unwrap_or_default());
     checksums.names().any(|name| name.ends_with("_binaries.tar.gz"))
 }
 

@@ -9,11 +9,11 @@ use rusty_s3::{Bucket, UrlStyle};
 use crate::config::backup::S3Settings;
 
 pub fn read_settings(path: &Path) -> Result<S3Settings> {
-    let mut settings: S3Settings = daemon::config::deserialize_strict(daemon::config::load_value(path)?)
+    let mut settings: S3Settings = config_files::deserialize_strict(config_files::load_value(path)?)
         .map_err(|error| anyhow!("{}: {error}", path.display()))?;
     if let Some(ca) = settings.ca_file.as_mut().filter(|ca| !ca.contains('\n')) {
         let file = path.with_file_name(&ca);
-        *ca = daemon::text::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
+        *ca = config_files::text::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
     }
     Ok(settings)
 }

@@ -171,7 +171,7 @@ pub fn other_networks(directory: &Path) -> Vec<PathBuf> {
         .flatten()
         .map(|entry| entry.path());
     let is_other = |path: &PathBuf| {
-        let text = daemon::text::read(path).unwrap_or_default();
+        let text = config_files::text::read(path).unwrap_or_default();
         let network: CniPlugin = serde_json::from_str(&text).unwrap_or_default();
         let mut plugins = network.plugins.iter().flatten().chain([&network]);
         // kube-router uses the plain bridge plugin.

@@ -286,7 +286,8 @@ pub fn join(node: &str, leader: IpAddr) -> Result<()> {
             format!("{}={url}", if url == peer_url { name } else { member.name.as_str() })
         });
         let path = static_pods::manifest_path(ETCD);
-        let text = static_pod::with_initial_cluster(&daemon::text::read(&path)?, &Vec::from_iter(members).join(","))?;
+        let text =
+            static_pod::with_initial_cluster(&config_files::text::read(&path)?, &Vec::from_iter(members).join(","))?;
         files::write_file(&path.to_string_lossy(), Some(&text), true)?;
     }
     static_pods::start(&[ETCD])?;

@@ -54,7 +54,7 @@ pub fn switch(state: &mut MigrationState, bundle: Option<&JoinBundle>) -> Result
 fn drop_in_masks() -> Result<Vec<PathBuf>> {
     let [paths] = unit_properties::read(KUBELET, ["DropInPaths"])?;
     let replaces_command = |path: &&Path| {
-        let text = daemon::text::read(path).unwrap_or_default();
+        let text = config_files::text::read(path).unwrap_or_default();
         text.lines().any(|line| line.trim_start().starts_with("ExecStart="))
     };
     let drop_ins = paths.split_whitespace().map(Path::new).filter(replaces_command);

@@ -31,7 +31,7 @@ pub fn manifest_path(name: &str) -> PathBuf {
 
 pub fn read(name: &str) -> Result<StaticPod> {
     let path = manifest_path(name);
-    let parsed = daemon::text::read(&path)
+    let parsed = config_files::text::read(&path)
         .map_err(Into::into)
         .and_then(|text| StaticPod::parse(&text));
     parsed.with_context(|| format!("cannot read {}", path.display()))

@@ -1,4 +1,8 @@
-//! Configuration files: YAML documents with an `apiVersion` and a `kind`.
+//! Reads the files that operators write: YAML documents with an `apiVersion` and a `kind`, certificates and keys
+//! ([`pem`]), and [`text`] in the encodings that editors save.
+
+pub mod pem;
+pub mod text;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use daemon::health::CertificateValidity;
+use daemon::{Shutdown, file_watch};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{
@@ -27,7 +29,6 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme};
 
-use crate::{Shutdown, file_watch};
 pub use api_server::ApiServerVerifier;
 pub use client_stream::ClientStream;
 pub use options::TlsOptions;
@@ -108,7 +109,7 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 
 /// Here and below, `path` is only used in error messages.
 fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    crate::pem::certificates(pem).map_err(|what| file_error(path, what))
+    config_files::pem::certificates(pem).map_err(|what| file_error(path, what))
 }
 
 fn read_key_pair(files: &TlsFiles) -> Result<Arc<CertifiedKey>, TlsError> {
@@ -117,7 +118,7 @@ fn read_key_pair(files: &TlsFiles) -> Result<Arc<CertifiedKey>, TlsError> {
 
 fn parse_key_pair(files: &TlsFiles, certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, TlsError> {
     let chain = parse_certificates(&files.certificate, certificate)?;
-    let key = crate::pem::key(key).map_err(|what| file_error(&files.key, what))?;
+    let key = config_files::pem::key(key).map_err(|what| file_error(&files.key, what))?;
     let pair = CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
         rustls::Error::InconsistentKeys(_) => file_error(
             &files.key,
@@ -177,6 +178,12 @@ struct ClientTrust {
     authorities: Vec<CertificateDer<'static>>,
 }
 
+impl CertificateValidity for ServerTls {
+    fn validity(&self) -> Option<Range<i64>> {
+        validity(&self.pair.load())
+    }
+}
+
 impl ServerTls {
     /// Reads the files.
     ///
@@ -216,7 +223,7 @@ impl ServerTls {
     pub fn reload_on_change(self: &Arc<Self>, shutdown: Shutdown) {
         let this = self.clone();
         let paths = self.files.paths();
-        crate::spawn(file_watch::reload_on_change(
+        daemon::spawn(file_watch::reload_on_change(
             "certificates",
             paths,
             shutdown,
@@ -244,11 +251,6 @@ impl ServerTls {
         config.send_tls13_tickets = 0;
         config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
         Ok(Arc::new(config))
-    }
-
-    /// The serving certificate's validity, as Unix timestamps.
-    pub fn validity(&self) -> Option<Range<i64>> {
-        validity(&self.pair.load())
     }
 
     /// Verifies the chain that a client presented in the handshake, at the current time.
@@ -353,6 +355,12 @@ pub struct ClientTls {
     servers: ArcSwap<WebPkiServerVerifier>,
 }
 
+impl CertificateValidity for ClientTls {
+    fn validity(&self) -> Option<Range<i64>> {
+        validity(&self.pair.load())
+    }
+}
+
 impl ClientTls {
     /// Reads the files.
     ///
@@ -385,7 +393,7 @@ impl ClientTls {
     pub fn reload_on_change(self: &Arc<Self>, shutdown: Shutdown) {
         let this = self.clone();
         let paths = self.files.paths();
-        crate::spawn(file_watch::reload_on_change(
+        daemon::spawn(file_watch::reload_on_change(
             "certificates",
             paths,
             shutdown,
@@ -399,11 +407,6 @@ impl ClientTls {
                 Ok::<_, TlsError>(())
             },
         ));
-    }
-
-    /// The client certificate's validity, as Unix timestamps.
-    pub fn validity(&self) -> Option<Range<i64>> {
-        validity(&self.pair.load())
     }
 
     /// A configuration that picks up reloads and offers these ALPN protocols.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use daemon::Shutdown;
-use daemon::access::{AccessReviewer, AccessTarget, EndpointAuthorizer, ReviewError, UserInfo};
 use daemon::health::HealthChecks;
-use daemon::http::{AdminServer, ServerLimits, TlsPeer};
-use daemon::tls::{ClientAuth, ClientTls, ServerTls, TlsFiles};
+use http_server::access::{AccessReviewer, AccessTarget, EndpointAuthorizer, ReviewError, UserInfo};
+use http_server::{AdminServer, ServerLimits, TlsPeer};
+use mutual_tls::{ClientAuth, ClientTls, ServerTls, TlsFiles};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, SigningKey};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -209,7 +209,7 @@ fn hello_server(limits: ServerLimits) -> (tempfile::TempDir, TlsFiles, u16, Shut
     let shutdown = Shutdown::new();
     let respond = |_| async { Ok(http::Response::new(http_body_util::Full::from("hello"))) };
     let config = tls.config(&["h2", "http/1.1"]).unwrap();
-    tokio::spawn(daemon::http::serve(listener, config, limits, shutdown.clone(), respond));
+    tokio::spawn(http_server::serve(listener, config, limits, shutdown.clone(), respond));
     (dir, files, port, shutdown)
 }
 
@@ -328,7 +328,7 @@ async fn marked_connections_close_last() {
         }
     };
     let config = tls.config(&["http/1.1"]).unwrap();
-    let server = tokio::spawn(daemon::http::serve(
+    let server = tokio::spawn(http_server::serve(
         listener,
         config,
         ServerLimits::default(),

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use super::{AccessReviewer, AccessTarget, ReviewError, UserInfo};
-use crate::failure_log::FailureLog;
+use daemon::failure_log::FailureLog;
 
 /// The cache size; when it is exceeded, the older half is evicted.
 const MAX_CACHE_ENTRIES: usize = 4096;

@@ -1,5 +1,12 @@
 //! HTTPS: the accept loop shared by all Keelson servers, and the admin endpoints (`/livez /readyz /healthz /metrics
 //! /debug/tasks`) built on it.
+//!
+//! It knows no Kubernetes objects and sends no requests; callers pass in an [`access::AccessReviewer`] that queries the
+//! cluster.
+
+pub mod access;
+mod bad_request;
+pub mod coalesce;
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -31,9 +38,9 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use crate::access::{AccessTarget, EndpointAuthorizer};
 use crate::bad_request::{ErrorBodyStream, plain_error_body};
 use crate::coalesce::{CoalescingPoller, CoalescingStream};
-use crate::health::{HealthChecks, asks_for_details};
-use crate::tls::{CertificateIdentity, ServerTls};
-use crate::{Shutdown, metrics, tasks, zpages};
+use daemon::health::{HealthChecks, asks_for_details};
+use daemon::{Shutdown, metrics, tasks, zpages};
+use mutual_tls::{CertificateIdentity, ServerTls};
 
 pub use crate::bad_request::ErrorBodyFormatter;
 

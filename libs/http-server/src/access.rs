@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode, header};
 
-use crate::tls::CertificateIdentity;
+use mutual_tls::CertificateIdentity;
 
 pub use cache::{CachingReviewer, ReviewCacheTtls};
 
