@@ -56,6 +56,24 @@ async fn dead_sandboxes_release_their_addresses() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn network_namespace_is_out_of_reach_of_ip_netns() -> anyhow::Result<()> {
+    let (containerd, node) = kubelet().await?;
+    let directory = containerd.directory.path().to_string_lossy();
+    let own_namespaces = || -> anyhow::Result<usize> {
+        let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
+        let own = mounts.lines().filter(|line| line.contains(&*directory));
+        Ok(own.filter(|line| line.contains(" net:[")).count())
+    };
+    let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [{"name": "c", "command": ["sleep", "1000"]}]});
+    node.apply(pod("web", spec)?);
+    node.until("uid-web", "readiness", ready).await?;
+    assert_eq!(own_namespaces()?, 1);
+    node.delete("uid-web", 1).await?;
+    assert_eq!(own_namespaces()?, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pod_gets_an_address_from_the_new_pod_cidr() -> anyhow::Result<()> {
     let (containerd, node) = kubelet().await?;
     let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [{"name": "c", "command": ["sleep", "1000"]}]});

@@ -197,6 +197,9 @@ fn may_lower_oom_score() -> bool {
         .is_some_and(|bits| bits & 1 << 24 != 0)
 }
 
+/// The pods' network namespaces stay out of `/run/netns`. The host's first `ip netns add`, as for a local cluster, mounts
+/// that directory over itself. Unless `/run` is a shared mount, that hides a copy of each mount in it, and containerd can
+/// then never remove those sandboxes.
 fn config(path: &Path) -> String {
     let path = path.display();
     let restrict = !may_lower_oom_score();
@@ -213,6 +216,7 @@ oom_score = 0
   sandbox_image = "keelson.dev/pause:1"
   restrict_oom_score_adj = {restrict}
   disable_apparmor = true
+  netns_mounts_under_state_dir = true
   [plugins."io.containerd.grpc.v1.cri".containerd]
     snapshotter = "native"
   [plugins."io.containerd.grpc.v1.cri".cni]
@@ -440,7 +444,13 @@ impl TestKubelet {
         self.pods.handle_deletion(&pod);
         let wait = Wait::at_most(limit).every(Duration::from_millis(20));
         while self.pods.uids().contains(uid) {
-            wait.pause("the worker did not end").await;
+            // A worker's errors cause no events, but are on this page.
+            let tasks = daemon::tasks::debug_page();
+            let failure = format!(
+                "the worker of {uid} did not end:\n{tasks}{:#?}",
+                self.memory.events.lock()
+            );
+            wait.pause(&failure).await;
         }
         Ok(())
     }
