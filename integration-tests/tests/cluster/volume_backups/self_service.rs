@@ -224,6 +224,26 @@ fn hook_that_times_out(editor: &User) {
     annotate("backup.keelson.dev/on-error=Continue");
     poll("the backup succeeds", || editor.try_keelson(&backup));
     assert_hook_is_gone();
+
+    for (mark, case, script) in [
+        ("/tmp/hook-exec", "replaces itself", r#"exec sh -c "sleep 777 & wait""#),
+        (
+            "/tmp/hook-exit",
+            "exits, but leaves a process that holds its output",
+            "sleep 777 &",
+        ),
+    ] {
+        eprintln!("--- a hook {case}");
+        annotate(&format!(
+            "--overwrite 'backup.keelson.dev/before=: > /tmp/hooked; : > {mark}; {script}'"
+        ));
+        poll("the new hook has run", || {
+            editor.try_keelson(&backup)?;
+            let files = editor.in_pod(POD, "echo /tmp/hook-*");
+            if files.contains(mark) { Ok(()) } else { Err(files) }
+        });
+        assert_hook_is_gone();
+    }
     annotate("backup.keelson.dev/before-");
 }
 

@@ -178,7 +178,7 @@ async fn run_in_pod(
     may_freeze: bool,
 ) -> anyhow::Result<()> {
     let volumes = &context.volumes;
-    let Some(mut command) = command(pod.annotations(), phase)? else {
+    let Some(command) = command(pod.annotations(), phase)? else {
         return Ok(());
     };
     ensure!(
@@ -202,8 +202,8 @@ async fn run_in_pod(
     let Some(container) = running else { return Ok(()) };
     let cgroups = context.copier.cgroups();
     let cgroup = cgroups.directory("pids", &cgroups.container_path(&cgroups.pod_path(pod), &container.id));
-    let prepare = move || (cgroup.map(|cgroup| HookSession::prepare(cgroup, &mut command)), command);
-    let (session, command) = on_own_thread(prepare).await?;
+    let container_id = container.id.clone();
+    let session = on_own_thread(move || HookSession::prepare(cgroup?, &container_id)).await?;
     let limit = timeout + session.as_ref().map_or(Duration::ZERO, |_| KILL_TIME);
     let mut exec = std::pin::pin!(volumes.runtime.exec(&container.id, &command, limit));
     let finished = tokio::time::timeout(timeout, &mut exec).await;
