@@ -83,7 +83,6 @@ struct ReadyMember {
 /// What the snapshots of a group have in common.
 #[derive(Clone)]
 struct UploadSettings {
-    time: Timestamp,
     group: Option<BackupGroup>,
     bandwidth_divisor: u64,
 }
@@ -145,7 +144,6 @@ async fn upload_all(
 ) {
     let size = copies.iter().flatten().flatten().count();
     let settings = UploadSettings {
-        time: Timestamp::now(),
         group: (size > 1).then(|| BackupGroup {
             id: format!("{:016x}", rand::random::<u64>()),
             size: size as u32,
@@ -365,10 +363,10 @@ fn upload(
     copy: &FinishedCopy,
 ) -> anyhow::Result<CompletedBackup> {
     let UploadSettings {
-        time,
         group,
         bandwidth_divisor,
     } = settings;
+    let time = copy.instant;
     let index = &copy.index;
     let previous = request.previous_in(restic);
     let previous_index = job.files.take_index(previous.map(|backup| backup.snapshot.as_str()));
@@ -387,6 +385,7 @@ fn upload(
     let command = || {
         // Every file of the copy is new, so only its size and modification time can show that it is unchanged.
         let mut command = restic.command(&["backup", "--json", "--host=keelson", "--ignore-inode", "--ignore-ctime"]);
+        // restic reads this in its time zone, which is UTC. Its parent is the last snapshot up to that time.
         command.arg(format!("--time={}", time.strftime("%Y-%m-%d %H:%M:%S")));
         command.args(tags.iter().map(|tag| format!("--tag={tag}")));
         command.args(is_full_read.then_some("--force"));

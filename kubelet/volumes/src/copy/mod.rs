@@ -51,6 +51,8 @@ pub(crate) enum Consistency {
 #[derive(Debug)]
 pub(crate) struct FinishedCopy {
     pub index: FileIndex,
+    /// When the source had this data. For an inconsistent copy it is the end, so that no copy has a later write.
+    pub instant: jiff::Timestamp,
     pub is_inconsistent: bool,
 }
 
@@ -71,7 +73,8 @@ pub(crate) fn create<P>(
         members: requests.iter().map(|request| stage(request, eviction)).collect(),
         writers,
     };
-    let is_inconsistent = !group.copy_at_one_instant(pause);
+    let instant = group.copy_at_one_instant(pause);
+    let is_inconsistent = instant.is_none();
     if is_inconsistent {
         group.all(|mirror| {
             if consistency == Consistency::Required {
@@ -84,9 +87,10 @@ pub(crate) fn create<P>(
             mirror.audit(jiff::Timestamp::now())
         });
     }
+    let instant = instant.unwrap_or_else(jiff::Timestamp::now);
     let members = requests.iter().zip(group.members);
     members
-        .map(|(request, staged)| finish(&request.target, staged, is_inconsistent))
+        .map(|(request, staged)| finish(&request.target, staged, instant, is_inconsistent))
         .collect()
 }
 
@@ -131,7 +135,8 @@ impl<'a> CopyGroup<'a> {
         });
     }
 
-    fn copy_at_one_instant<P>(&mut self, pause: impl Fn() -> P) -> bool {
+    /// Returns the instant, or `None` if the data changes too much.
+    fn copy_at_one_instant<P>(&mut self, pause: impl Fn() -> P) -> Option<jiff::Timestamp> {
         self.start_tracking();
         // An audit ends the tracking, so the second attempt visits every file.
         for _ in 0..2 {
@@ -141,13 +146,12 @@ impl<'a> CopyGroup<'a> {
                 .or_else(|| {
                     let _paused = pause();
                     self.converge(PASSES_DURING_PAUSE, Some(Instant::now() + MAX_PAUSE))
-                });
-            let Some(instant) = instant else { return false };
+                })?;
             if self.all(|mirror| mirror.audit(instant)) {
-                return true;
+                return Some(instant);
             }
         }
-        false
+        None
     }
 
     /// Returns the instant of the copies, if they are complete.
@@ -210,13 +214,18 @@ impl<'a> CopyGroup<'a> {
 fn finish(
     target: &ProvisionedVolume,
     staged: io::Result<Option<StagedCopy<'_>>>,
+    instant: jiff::Timestamp,
     is_inconsistent: bool,
 ) -> io::Result<Option<FinishedCopy>> {
     let install = |staged: StagedCopy<'_>| -> io::Result<FinishedCopy> {
         nix::unistd::syncfs(&staged.file_system)?;
         std::fs::rename(&staged.mirror.target, &target.path)?;
         let index = staged.mirror.index;
-        Ok(FinishedCopy { index, is_inconsistent })
+        Ok(FinishedCopy {
+            index,
+            instant,
+            is_inconsistent,
+        })
     };
     let installed = staged.and_then(|staged| staged.map(install).transpose());
     let cleaned = remove_staging(&target.path).map_err(cannot("remove", &staging_path(&target.path)));

@@ -283,6 +283,42 @@ fn group_has_one_pause_and_survives_a_failing_member_as_root() {
 }
 
 #[test]
+fn instant_of_a_group_is_within_its_pause_as_root() {
+    struct Pause<'a>(&'a std::cell::RefCell<Vec<jiff::Timestamp>>);
+    impl Drop for Pause<'_> {
+        fn drop(&mut self) {
+            self.0.borrow_mut().push(jiff::Timestamp::now());
+        }
+    }
+
+    let disk = Disk::new("ext4");
+    disk.sh("mkdir second");
+    let start_and_end = std::cell::RefCell::new(Vec::new());
+    let write = || {
+        if start_and_end.borrow().is_empty() {
+            disk.sh("echo row >> source/table");
+        }
+        Vec::new()
+    };
+    let pause = || {
+        start_and_end.borrow_mut().push(jiff::Timestamp::now());
+        Pause(&start_and_end)
+    };
+    let requests = [("source", "a"), ("second", "b")].map(|(from, to)| disk.request(from, to));
+    let copied = create(
+        &requests,
+        &DiskThresholds::default(),
+        Consistency::Required,
+        &write,
+        pause,
+    );
+    let instants = Vec::from_iter(copied.into_iter().map(|copy| copy.unwrap().unwrap().instant));
+    let times = start_and_end.borrow();
+    assert!((times[0]..times[1]).contains(&instants[0]), "{times:?} {instants:?}");
+    assert_eq!(instants[0], instants[1]);
+}
+
+#[test]
 fn source_that_never_rests_is_copied_only_if_consistency_is_optional_as_root() {
     let disk = Disk::new("ext4");
     let write = || {
