@@ -5,8 +5,8 @@ use api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use api::{Object, ObjectKey};
 use client::Cache;
 use jiff::Timestamp;
-use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_CREATED_CONDITION, VOLUME_NODE_LABEL};
-use local_volumes::state::VolumeState;
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_NODE_LABEL};
+use local_volumes::state::{VolumeState, first_use};
 use local_volumes::{PROVISIONED_BY, Progress};
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
@@ -171,14 +171,6 @@ impl VolumeCollector {
             state: VolumeState::read(&|key| annotations.get(key).map(String::as_str), first_use),
         })
     }
-}
-
-pub(crate) fn first_use(claim: &PersistentVolumeClaim) -> Option<Timestamp> {
-    let conditions = claim.status.as_ref()?.conditions.as_ref()?;
-    let created = conditions
-        .iter()
-        .find(|condition| condition.type_ == VOLUME_CREATED_CONDITION)?;
-    Some(created.last_transition_time.as_ref()?.0)
 }
 
 impl Collector for VolumeCollector {

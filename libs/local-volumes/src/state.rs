@@ -2,7 +2,7 @@
 //!
 //! kube-controller-manager exports the resulting deadlines, so alerts repeat no rule and also fire for a dead node.
 
-use api::core::v1::PersistentVolumeClaim;
+use api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition};
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::names::{MOVE_ANNOTATION, VOLUME_CREATED_CONDITION};
 
@@ -18,11 +18,17 @@ const MAX_VERIFICATION_AGE: SignedDuration = SignedDuration::from_hours(3 * 24);
 
 /// Whether a kubelet has created the claim's volume, which it records before a pod can write to it.
 pub fn is_volume_created(claim: &PersistentVolumeClaim) -> bool {
-    let mut conditions = claim
-        .status
-        .iter()
-        .flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == VOLUME_CREATED_CONDITION)
+    created_condition(claim).is_some()
+}
+
+/// When a kubelet created the claim's volume.
+pub fn first_use(claim: &PersistentVolumeClaim) -> Option<Timestamp> {
+    Some(created_condition(claim)?.last_transition_time.as_ref()?.0)
+}
+
+fn created_condition(claim: &PersistentVolumeClaim) -> Option<&PersistentVolumeClaimCondition> {
+    let mut conditions = claim.status.as_ref()?.conditions.as_ref()?.iter();
+    conditions.find(|condition| condition.type_ == VOLUME_CREATED_CONDITION)
 }
 
 #[derive(Clone, Debug)]
@@ -51,7 +57,7 @@ pub struct RunningMove {
 }
 
 impl VolumeState {
-    /// `first_use` is the time of the claim's `VOLUME_CREATED_CONDITION`.
+    /// `first_use` is the [`first_use`] of the volume's claim.
     pub fn read<'a>(annotation: &dyn Fn(&str) -> Option<&'a str>, first_use: Option<Timestamp>) -> Self {
         let restore_status = RestoreStatus::parse(annotation(RestoreStatus::KEY));
         let request = RestoreRequest::parse(annotation(RestoreRequest::KEY));

@@ -23,13 +23,12 @@ use keelson_api::volume_restore::VolumeRestoreSpec;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::BackupPolicy;
 use local_volumes::restore::RestoreRequest;
-use local_volumes::state::VolumeState;
+use local_volumes::state::{VolumeState, first_use};
 use parking_lot::Mutex;
 use volume_backup::secrets::{self, NodeCredentials};
 
 use crate::operations;
 use crate::persistent_volume::bound_volume;
-use crate::volume_metrics::first_use;
 use kube_controller_manager_shared::indexes::node_of;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup, LazyCache, NAMESPACE, NODE, SharedInformer};
 use plan::{ClusterSettings, Location, ObservedVolume};

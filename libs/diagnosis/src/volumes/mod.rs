@@ -5,13 +5,12 @@ pub(crate) mod usage;
 use api::Object;
 use api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use jiff::Timestamp;
-use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_CREATED_CONDITION, VOLUME_NODE_LABEL};
-use local_volumes::state::VolumeState;
+use keelson_api::names::{LOCAL_PROVISIONER, VOLUME_NODE_LABEL};
+use local_volumes::state::{VolumeState, first_use};
 use local_volumes::{PROVISIONED_BY, Progress};
 use serde::Serialize;
 use unstructured::quantity::Quantity;
 
-use crate::conditions::HasConditions;
 use crate::fields::{HasSpec, HasStatus, entry, text};
 use crate::object::AnyObject;
 use crate::report::shortened;
@@ -88,8 +87,7 @@ pub(crate) fn claim_name(volume: &PersistentVolume) -> (&str, &str) {
 }
 
 pub(crate) fn state_of(snapshot: &Snapshot, volume: &PersistentVolume) -> VolumeState {
-    let created = claim_of(snapshot, volume).map(|claim| claim.condition(VOLUME_CREATED_CONDITION));
-    let first_use = created.and_then(|created| created.since);
+    let first_use = claim_of(snapshot, volume).and_then(first_use);
     VolumeState::read(&|key| volume.annotation(key), first_use)
 }
 
