@@ -3,14 +3,13 @@
 import { discover, ended, findKind, follow, forgetRights } from "./api.js";
 import { clusterButton, loadCluster, setTitle } from "./cluster.js";
 import { systemView } from "./components.js";
-import { createView } from "./create.js";
 import { button, h, inform, put } from "./dom.js";
 import { askForHome, findHome } from "./home.js";
 import { icon } from "./icons.js";
+import { putLazily } from "./lazy.js";
 import { kindsView, listView } from "./list.js";
 import { loginView } from "./login.js";
 import { drawMenu, kindsMenu } from "./menu.js";
-import { objectView } from "./object.js";
 import { arrive, isBack, renewIfDue, revoke } from "./openid.js";
 import { overview } from "./overview.js";
 import { openPalette } from "./palette.js";
@@ -79,8 +78,8 @@ async function show() {
   drawMenu(place.parts, ns);
   setTitle([name ?? plural ?? type ?? "Overview", tab].filter(Boolean).join(" "));
   if (type === "list" && plural) put(content, listView(place, signal));
-  else if (type === "object" && name) put(content, objectView(place, signal));
-  else if (type === "create") put(content, createView(place));
+  else if (type === "object" && name) putLazily(content, ({ objectView }) => objectView(place, signal), signal);
+  else if (type === "create") putLazily(content, ({ createView }) => createView(place), signal);
   else if (type === "system") put(content, systemView(signal));
   else if (type === "volumes") put(content, volumesView(signal));
   else if (!type && !ns && home === undefined) put(content, askForHome(setHome));

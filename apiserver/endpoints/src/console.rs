@@ -44,7 +44,7 @@ const HEADERS: [(HeaderName, &str); 5] = [
 
 macro_rules! files {
     ($($name:literal: $kind:expr),* $(,)?) => {
-        const FILES: &[(&str, &str, &[u8])] = &[$(($name, $kind, include_bytes!(concat!("../../console/", $name)))),*];
+        const FILES: &[(&str, &str, &str)] = &[$(($name, $kind, include_str!(concat!("../../console/", $name)))),*];
     };
 }
 
@@ -77,6 +77,7 @@ files! {
     "grid.js": SCRIPT,
     "home.js": SCRIPT,
     "icons.js": SCRIPT,
+    "lazy.js": SCRIPT,
     "list.js": SCRIPT,
     "login.js": SCRIPT,
     "logs.js": SCRIPT,
@@ -189,21 +190,53 @@ fn lists(headers: &HeaderMap, name: HeaderName, wanted: &str) -> bool {
     })
 }
 
+fn short_digest<'a>(texts: impl IntoIterator<Item = &'a str>) -> String {
+    let mut digest = Sha256::new();
+    for text in texts {
+        digest.update(text);
+    }
+    let digest = digest.finalize();
+    digest.iter().take(12).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A prefix for file names that changes with any file of the console.
+fn version_prefix() -> &'static str {
+    static PREFIX: OnceLock<String> = OnceLock::new();
+    PREFIX.get_or_init(|| format!("{}-", short_digest(FILES.iter().map(|(.., content)| *content))))
+}
+
+/// The modules that `index.html` does not list. The browser fetches them when it first needs them.
+fn lazy_modules() -> Vec<&'static str> {
+    let (.., page) = FILES[0];
+    FILES
+        .iter()
+        .filter(|(name, kind, _)| *kind == SCRIPT && !page.contains(&format!("\"{name}\"")))
+        .map(|(name, ..)| *name)
+        .collect()
+}
+
+/// Makes a file import these modules by names that only this version serves, so that a console that stays open during
+/// an upgrade cannot mix two releases. A query would not do, because earlier releases ignore it.
+fn pin_imports(content: &str, modules: &[&str]) -> String {
+    let prefix = version_prefix();
+    modules.iter().fold(content.to_owned(), |content, name| {
+        content.replace(&format!("\"./{name}\""), &format!("\"./{prefix}{name}\""))
+    })
+}
+
 /// All files, compressed on first use.
 fn all() -> &'static [StaticFile] {
     static ALL: OnceLock<Vec<StaticFile>> = OnceLock::new();
     ALL.get_or_init(|| {
+        let lazy = lazy_modules();
         let files = FILES.iter().map(|(name, kind, content)| {
-            let tag: String = Sha256::digest(content)
-                .iter()
-                .take(12)
-                .map(|byte| format!("{byte:02x}"))
-                .collect();
+            let content = pin_imports(content, &lazy);
+            let tag = short_digest([content.as_str()]);
             StaticFile {
                 name,
                 kind,
-                plain: Bytes::from_static(content),
-                packed: gzip(content).into(),
+                packed: gzip(content.as_bytes()).into(),
+                plain: Bytes::from(content),
                 tag: format!("\"{tag}\""),
             }
         });
@@ -294,7 +327,7 @@ fn answer(method: &Method, rest: &str, headers: &HeaderMap, policy: &str) -> Res
     }
     let name = match rest.trim_start_matches('/') {
         "" => "index.html",
-        name => name,
+        name => name.strip_prefix(version_prefix()).unwrap_or(name),
     };
     let file = all().iter().find(|file| file.name == name);
     let Some(file) = file.filter(|_| matches!(*method, Method::GET | Method::HEAD)) else {
@@ -363,27 +396,51 @@ mod tests {
         answer(&method, rest, &headers.collect(), POLICY)
     }
 
+    /// The names of the modules that follow `keyword` in a file as it is served.
+    fn imports(file: &StaticFile, keyword: &str) -> Vec<String> {
+        let text = std::str::from_utf8(&file.plain).unwrap();
+        text.split(&format!("{keyword}\"./"))
+            .skip(1)
+            .map(|rest| rest.split('"').next().unwrap().to_owned())
+            .collect()
+    }
+
     #[test]
     fn every_imported_module_is_embedded() {
-        for (name, _, content) in FILES.iter().filter(|(name, ..)| name.ends_with(".js")) {
-            let text = std::str::from_utf8(content).unwrap();
-            for line in text
-                .lines()
-                .filter(|line| line.starts_with("import ") && line.ends_with(';') || line.starts_with("} from "))
-            {
-                let module = line.split('"').nth(1).and_then(|path| path.strip_prefix("./")).unwrap();
-                assert!(FILES.iter().any(|(other, ..)| *other == module), "{name}: {module}");
+        for file in all() {
+            for module in imports(file, "from ").into_iter().chain(imports(file, "import(")) {
+                let status = ask(Method::GET, &format!("/{module}"), &[]).status();
+                assert_eq!(status, StatusCode::OK, "{}: {module}", file.name);
             }
         }
-        let page = std::str::from_utf8(FILES[0].2).unwrap();
-        for (name, ..) in FILES.iter().filter(|(name, ..)| name.ends_with(".js")) {
-            assert!(
-                page.contains(&format!("\"{name}\"")),
-                "{name} waits until another one was read"
-            );
+    }
+
+    #[test]
+    fn first_view_is_preloaded_and_small() {
+        let lazy = lazy_modules();
+        let mut size = 0;
+        for file in all().iter().filter(|file| !lazy.contains(&file.name)) {
+            size += file.packed.len();
+            for module in imports(file, "from ") {
+                assert!(!module.starts_with(version_prefix()), "index.html lacks {module}");
+            }
         }
-        let small: usize = all().iter().map(|file| file.packed.len()).sum();
-        assert!(small < 200_000, "the first view is {small} bytes");
+        // The API's responses take about 70 kB of the first view's 200 kB.
+        assert!(size < 130_000, "the first view's files are {size} bytes");
+    }
+
+    #[test]
+    fn lazy_modules_come_only_from_the_same_version() {
+        let prefix = version_prefix();
+        for (name, keyword, module) in [
+            ("lazy.js", "import(", "object.js"),
+            ("terminal.js", "from ", "screen.js"),
+        ] {
+            let file = all().iter().find(|file| file.name == name).unwrap();
+            assert!(imports(file, keyword).contains(&format!("{prefix}{module}")), "{name}");
+        }
+        let other = format!("/{}-object.js", short_digest(["another version"]));
+        assert_eq!(ask(Method::GET, &other, &[]).status(), StatusCode::NOT_FOUND);
     }
 
     #[tokio::test]

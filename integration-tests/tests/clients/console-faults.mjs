@@ -540,7 +540,7 @@ const tests = {
     console.log(`first view: ${bytes} bytes; diagnosis: ${Math.round(requests.find(({ name }) => name.includes("check=resources")).duration)} ms`);
     await eventually(() => expectExactlyTheFaults(fresh), SLOW);
     await fresh.context().close();
-    assert.ok(process.env.FILES || bytes < 220000);
+    assert.ok(process.env.FILES || bytes < 200000);
   },
 
   async "noise does not hide a Service's pods or a name"(page) {

@@ -172,6 +172,20 @@ const views = {
     await tab.close();
   },
 
+  async "a page whose code is gone after an upgrade offers a reload"(page) {
+    const tab = await page.context().newPage();
+    await tab.goto(`${page.url().split("#")[0]}#/kinds`);
+    await tab.getByRole("heading", { name: "All kinds" }).waitFor();
+    await tab.route(/object\.js$/, (route) => route.fulfill({ status: 404 }));
+    await tab.goto(`${page.url().split("#")[0]}#/object/core/namespaces/-/default`);
+    await tab.getByRole("heading", { name: "Cannot load this page" }).waitFor();
+    await check(tab, "load-failure");
+    await tab.unrouteAll();
+    await press(tab, "Reload");
+    await tab.getByRole("link", { name: "YAML", exact: true }).waitFor();
+    await tab.close();
+  },
+
   async "the overview names causes, and links to the right log"(page) {
     const crash = card(page, "Pod console/crash keeps crashing: container c exits with code 3");
     await crash.getByText("the disk is gone").waitFor();
