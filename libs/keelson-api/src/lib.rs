@@ -17,6 +17,7 @@ pub mod namespace_backup;
 pub mod namespace_restore;
 pub mod node_agent;
 pub mod node_operation;
+mod operation_state;
 mod schema;
 pub mod set_aside_volume;
 pub mod volume_backup;
@@ -50,6 +51,11 @@ pub fn definitions() -> Vec<Value> {
         volume_restore::definition(),
         volume_task::definition(),
     ]
+}
+
+/// A node can report a number that the API would refuse.
+pub fn within_int64(number: u64) -> u64 {
+    number.min(i64::MAX.unsigned_abs())
 }
 
 /// For `skip_serializing_if`.

@@ -1,12 +1,14 @@
 //! What the kinds that act on a local volume have in common.
 
 use api::CustomKind;
+use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{Conditions, Time, is_default};
 
 pub use crate::node_operation::{COMPLETE, FAILED, PROGRESSING};
+pub use crate::operation_state::State;
 
 /// Reason of a condition: the volume's node has reported an error. It is not repeated in the object, because it can
 /// name the bucket and its account.
@@ -72,6 +74,22 @@ impl Summary {
     /// Whether it has started, and cannot go on for now.
     pub fn is_blocked(&self) -> bool {
         self.phase == Some(Phase::Running) && !self.conditions.is_true(PROGRESSING)
+    }
+
+    /// Whether an Event about this state is a warning.
+    pub fn is_warning(&self) -> bool {
+        self.is_blocked() || self.phase == Some(Phase::Failed)
+    }
+
+    /// The time until the object is due for deletion. `None` if it has not ended, or has no TTL.
+    pub fn time_to_live(&self, ttl_seconds: Option<i32>, now: Timestamp) -> Option<SignedDuration> {
+        let ended = self.completion_time?;
+        Some(SignedDuration::from_secs(ttl_seconds?.into()) - now.duration_since(ended.0))
+    }
+
+    pub fn is_expired(&self, ttl_seconds: Option<i32>, now: Timestamp) -> bool {
+        self.time_to_live(ttl_seconds, now)
+            .is_some_and(|remaining| !remaining.is_positive())
     }
 }
 

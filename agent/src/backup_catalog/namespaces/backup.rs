@@ -6,7 +6,7 @@ use api::core::v1::{Namespace, PersistentVolumeClaim};
 use api::meta::ObjectMeta;
 use keelson_api::namespace_backup::{ClaimBackup, MAX_CLAIMS, NamespaceBackupSpec, NamespaceBackupStatus};
 use keelson_api::volume_backup::VolumeBackupSpec;
-use keelson_api::volume_operation::Phase;
+use keelson_api::volume_operation::{Phase, State};
 use keelson_host::backups::claims::LocalVolume;
 use keelson_host::backups::repositories::Repositories;
 use keelson_host::cluster::api::is_already_exists;
@@ -16,7 +16,7 @@ use local_volumes::state::is_volume_created;
 use volume_backup::RepositoryPath;
 
 use super::collect::Collection;
-use super::requests::{Operation, State, Step};
+use super::requests::{Operation, Step};
 use super::{live_namespace, namespace_path};
 
 /// The catalog then lists the backups under objects of its own.
@@ -138,10 +138,10 @@ async fn follow_claims(step: &Step<'_, NamespaceBackupSpec>, claims: &mut [Claim
 fn progress(claims: &[ClaimBackup]) -> State {
     let finished = claims.iter().filter(|claim| claim.finished).count();
     if finished == claims.len() {
-        return State::Running("SavingObjects", "backing up the objects".into());
+        return State::Running("SavingObjects", "backing up the objects".into(), None);
     }
     let message = format!("backing up the volumes: {finished} of {} done", claims.len());
-    State::Running("BackingUpVolumes", message)
+    State::Running("BackingUpVolumes", message, None)
 }
 
 fn result(claims: &[ClaimBackup], objects: u32, gap: Option<String>) -> State {

@@ -9,7 +9,7 @@ use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::namespace_restore::{ClaimRestore, NamespaceRestoreStatus};
-use keelson_api::volume_operation::Progress;
+use keelson_api::volume_operation::{Progress, State};
 use keelson_host::backups::claims::VOLUMES;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
 use keelson_host::cluster::workloads::claim_names;
@@ -20,7 +20,6 @@ use volume_planning::moves::ClusterObjects;
 use volume_planning::placement::{Placement, Preferences};
 
 use super::namespace_path;
-use super::requests::State;
 use crate::backup_catalog::{Caches, message};
 
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -152,7 +151,7 @@ pub(super) async fn follow(
     }
     Ok(match obstacle {
         Some(cause) => State::Blocked("VolumeBlocked", cause),
-        None => State::Running("RestoringVolumes", text),
+        None => State::Running("RestoringVolumes", text, None),
     })
 }
 

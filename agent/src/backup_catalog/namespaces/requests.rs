@@ -11,7 +11,7 @@ use client::{EventType, TypedObject};
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::namespace_backup::{NamespaceBackupSpec, NamespaceOperation};
 use keelson_api::namespace_restore::NamespaceRestoreSpec;
-use keelson_api::volume_operation::{COMPLETE, FAILED, PROGRESSING, Phase, Summary};
+use keelson_api::volume_operation::State;
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::system::block_on;
 
@@ -23,16 +23,6 @@ const STEP_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// An older request, as in a restored cluster, is not what anyone still wants.
 const MAX_AGE: SignedDuration = SignedDuration::from_hours(24);
-
-/// With the reason and the message.
-#[derive(Debug, PartialEq)]
-pub(super) enum State {
-    Running(&'static str, String),
-    /// It goes on once an administrator has removed the cause.
-    Blocked(&'static str, String),
-    Succeeded(String),
-    Failed(&'static str, String),
-}
 
 pub(super) struct Step<'a, K: NamespaceOperation> {
     pub context: &'a Context,
@@ -106,7 +96,7 @@ impl Runner {
             };
             let now = Timestamp::now();
             let summary = K::summary(&object.status);
-            let has_work = !summary.has_ended() || is_expired(summary, object.spec.ttl_seconds_after_finished(), now);
+            let has_work = !summary.has_ended() || summary.is_expired(object.spec.ttl_seconds_after_finished(), now);
             let timer = self.timers.get(&object.metadata.uid);
             // One with an unknown field is left to a newer agent.
             if !has_work || object.fault.is_some() || timer.is_some_and(|timer| Instant::now() < timer.due) {
@@ -129,7 +119,7 @@ impl Runner {
             return Ok(());
         };
         let old = K::summary(&object.status);
-        if is_expired(old, object.spec.ttl_seconds_after_finished(), Timestamp::now()) {
+        if old.is_expired(object.spec.ttl_seconds_after_finished(), Timestamp::now()) {
             block_on(api.delete_custom::<K>("", object.name()))??;
         }
         if old.has_ended() {
@@ -152,8 +142,9 @@ impl Runner {
         };
         let summary = K::summary_mut(&mut status);
         summary.observed_generation = object.metadata.generation;
+        // With a start time, a failure is final at once.
         summary.start_time.get_or_insert(started.into());
-        record(summary, &state, Timestamp::now());
+        state.write_to(summary, step.creation_time(), Timestamp::now());
         if status == object.status {
             return Ok(());
         }
@@ -161,8 +152,7 @@ impl Runner {
         shared.runtime.block_on(objects.update_status(&object, &status))?;
         let new = K::summary(&status);
         if new.reason() != old.reason() {
-            let is_warning = matches!(state, State::Blocked(..) | State::Failed(..));
-            let kind = if is_warning {
+            let kind = if new.is_warning() {
                 EventType::Warning
             } else {
                 EventType::Normal
@@ -171,51 +161,5 @@ impl Runner {
             events.event_about(object.reference(), kind, new.reason(), new.message.as_str());
         }
         Ok(())
-    }
-}
-
-fn is_expired(summary: &Summary, ttl_seconds: Option<i32>, now: Timestamp) -> bool {
-    let ended = summary.completion_time.zip(ttl_seconds);
-    ended.is_some_and(|(time, ttl)| now.duration_since(time.0).as_secs() >= i64::from(ttl))
-}
-
-fn record(summary: &mut Summary, state: &State, now: Timestamp) {
-    let (phase, reason, text, ending) = match state {
-        State::Running(reason, text) | State::Blocked(reason, text) => (Phase::Running, *reason, text, None),
-        State::Succeeded(text) => (Phase::Succeeded, "Succeeded", text, Some(COMPLETE)),
-        State::Failed(reason, text) => (Phase::Failed, *reason, text, Some(FAILED)),
-    };
-    summary.phase = Some(phase);
-    summary.message.clone_from(text);
-    let is_progressing = matches!(state, State::Running(..));
-    summary.conditions.set(PROGRESSING, is_progressing, reason, text, now);
-    if let Some(ending) = ending {
-        summary.conditions.set(ending, true, reason, text, now);
-        summary.completion_time = Some(now.into());
-        summary.progress = None;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn state_becomes_phase_and_conditions_and_only_an_end_expires() {
-        let now = Timestamp::UNIX_EPOCH;
-        for (state, condition, is_blocked, has_ended) in [
-            (State::Running("A", String::new()), Some(PROGRESSING), false, false),
-            (State::Blocked("A", String::new()), None, true, false),
-            (State::Succeeded(String::new()), Some(COMPLETE), false, true),
-            (State::Failed("A", String::new()), Some(FAILED), false, true),
-        ] {
-            let mut summary = Summary::default();
-            record(&mut summary, &state, now);
-            let mut types = [PROGRESSING, COMPLETE, FAILED].into_iter();
-            assert_eq!(types.find(|it| summary.conditions.is_true(it)), condition);
-            assert_eq!((summary.is_blocked(), summary.has_ended()), (is_blocked, has_ended));
-            let expiries = [Some(0), Some(1), None].map(|ttl| is_expired(&summary, ttl, now));
-            assert_eq!(expiries, [has_ended, false, false]);
-        }
     }
 }

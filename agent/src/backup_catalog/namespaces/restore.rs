@@ -15,6 +15,7 @@ use keelson_api::backup_location::READY;
 use keelson_api::names::RESTORED_FROM_ANNOTATION;
 use keelson_api::namespace_backup::{MAX_CLAIMS, StoredObjects};
 use keelson_api::namespace_restore::{MAX_WARNINGS, NamespaceRestoreSpec, NamespaceRestoreStatus, OBJECTS_RESTORED};
+use keelson_api::volume_operation::State;
 use keelson_host::backups::catalog_report::IMPORTING;
 use keelson_host::backups::claims::ClaimName;
 use keelson_host::backups::objects::is_absent;
@@ -28,7 +29,7 @@ use volume_backup::ResticError;
 use super::choose::{Found, Request, SavedClaim};
 use super::create::Pass;
 use super::prepare::{self, Target};
-use super::requests::{Operation, State, Step};
+use super::requests::{Operation, Step};
 use super::{Header, NAMESPACES, data, live_namespace, namespace_path};
 use crate::backup_catalog::view::key_of;
 use crate::backup_catalog::{BY_NAMESPACE, message};
@@ -104,7 +105,7 @@ impl Step<'_, NamespaceRestoreSpec> {
         if status.claims.is_empty() {
             return Ok(data::result(status, &[]));
         }
-        Ok(State::Running("RestoringVolumes", "restoring the volumes".into()))
+        Ok(State::Running("RestoringVolumes", "restoring the volumes".into(), None))
     }
 
     fn location(&self, name: Option<&str>) -> Result<Repositories> {
@@ -201,7 +202,7 @@ impl Step<'_, NamespaceRestoreSpec> {
             let text = format!("would restore {} object(s) and {volumes} volume(s)", status.created);
             return Ok(State::Succeeded(format!("{text} into {}", spec.target())));
         }
-        Ok(State::Running("Preparing", "preparing the namespace".into()))
+        Ok(State::Running("Preparing", "preparing the namespace".into(), None))
     }
 
     /// Leaves out the claims that exist in the target, and so keep their data.
@@ -401,8 +402,8 @@ impl Step<'_, NamespaceRestoreSpec> {
 fn import_progress(status: &Status) -> State {
     let missing = status.claims.iter().filter(|claim| claim.volume_backup_name.is_empty());
     match missing.count() {
-        0 => State::Running("CreatingObjects", "creating the objects".into()),
-        count => State::Running("Importing", format!("importing the backups of {count} volume(s)")),
+        0 => State::Running("CreatingObjects", "creating the objects".into(), None),
+        count => State::Running("Importing", format!("importing the backups of {count} volume(s)"), None),
     }
 }
 
@@ -451,7 +452,7 @@ fn check_target(target: &str, namespace: Option<&Namespace>, name: &str, uid: &s
     let namespace = namespace?;
     if namespace.is_deleting() {
         let message = format!("waiting until the namespace {target} is deleted");
-        return Some(State::Running("TargetTerminating", message));
+        return Some(State::Running("TargetTerminating", message, None));
     }
     let mut entries = restores_of(namespace)
         .split(',')

@@ -8,14 +8,14 @@ use client::{Client, TypedObject};
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::names::{BACKUP_REQUEST_ANNOTATION, LOCAL_PROVISIONER, RESTORES_VOLUMES_ANNOTATION};
 use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec, VolumeBackupStatus, VolumeMode};
-use keelson_api::volume_operation::NODE_ERROR;
+use keelson_api::volume_operation::{NODE_ERROR, State};
+use keelson_api::within_int64;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
 use local_volumes::restore::RestoreRequest;
 use volume_backup::Snapshot;
 
-use super::state::{State, within_int64};
-use super::{Change, Operation, Plan, claim_key, request_id};
+use super::{Change, Operation, Plan, claim_key, reported_progress, request_id};
 use crate::persistent_volume::{bound_volume, copy};
 use crate::volume_backup::plan::repository_of;
 use kube_controller_manager_shared::indexes::node_of;
@@ -91,7 +91,11 @@ fn plan(
             !other.status.summary.has_ended() && requested.is_some_and(|it| *it == request_id(other))
         };
         let is_busy = requested.is_some() && (requested != report.request.as_ref() || related.iter().any(is_awaited));
-        let running = State::Running("BackingUp", format!("backing up on {node_name}"), report.progress);
+        let running = State::Running(
+            "BackingUp",
+            format!("backing up on {node_name}"),
+            reported_progress(report.progress),
+        );
         let debt = debt(volume, now);
         if requested == Some(&id) {
             running

@@ -10,7 +10,6 @@
 mod backup;
 mod moves;
 mod restore;
-pub(crate) mod state;
 #[cfg(test)]
 pub(crate) mod testing;
 
@@ -21,13 +20,13 @@ use api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use api::{Object as _, ObjectKey};
 use client::{Cache, Client, DeleteParams, EventRecorder, EventType, ListParams, TypedObject};
 use controller::{Action, Error};
-use jiff::{SignedDuration, Timestamp};
-use keelson_api::volume_operation::{Phase, Summary, VolumeOperation, WRITE_REFUSED};
+use jiff::Timestamp;
+use keelson_api::volume_operation::{Progress, State, Summary, VolumeOperation, WRITE_REFUSED};
+use keelson_api::within_int64;
 
 use crate::persistent_volume::copy;
 use kube_controller_manager_shared::cached_pod::CachedPod;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup, SharedInformer};
-use state::State;
 
 /// These objects are rare, so their nodes and pods are polled instead of watched.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -135,6 +134,13 @@ fn request_id<K: VolumeOperation>(object: &TypedObject<K>) -> String {
 fn creation_time<K: VolumeOperation>(object: &TypedObject<K>) -> Timestamp {
     let created = object.metadata.creation_timestamp.as_ref();
     created.map_or(Timestamp::UNIX_EPOCH, |time| time.0)
+}
+
+fn reported_progress(progress: Option<local_volumes::Progress>) -> Option<Progress> {
+    progress.map(|progress| Progress {
+        bytes_done: within_int64(progress.done_bytes),
+        total_bytes: within_int64(progress.total_bytes),
+    })
 }
 
 struct OperationController<K: Operation> {
@@ -245,6 +251,8 @@ impl<K: Operation> OperationController<K> {
     async fn report(&self, object: &TypedObject<K>, mut status: K::Status, state: &State) -> client::Result<()> {
         let summary = K::summary_mut(&mut status);
         summary.observed_generation = object.metadata.generation;
+        // Each plan reports the progress anew.
+        summary.progress = None;
         state.write_to(summary, creation_time(object), Timestamp::now());
         if status == object.status {
             return Ok(());
@@ -259,7 +267,7 @@ impl<K: Operation> OperationController<K> {
         if summary.phase == previous.phase && summary.reason() == previous.reason() {
             return;
         }
-        let kind = if summary.is_blocked() || summary.phase == Some(Phase::Failed) {
+        let kind = if summary.is_warning() {
             EventType::Warning
         } else {
             EventType::Normal
@@ -269,11 +277,10 @@ impl<K: Operation> OperationController<K> {
     }
 
     async fn expire(&self, object: &TypedObject<K>) -> client::Result<Action> {
-        let completion_time = K::summary(&object.status).completion_time;
-        let Some((ended, ttl)) = completion_time.zip(object.spec.ttl_seconds_after_finished()) else {
+        let ttl = object.spec.ttl_seconds_after_finished();
+        let Some(remaining) = K::summary(&object.status).time_to_live(ttl, Timestamp::now()) else {
             return Ok(Action::Done);
         };
-        let remaining = SignedDuration::from_secs(ttl.into()) - Timestamp::now().duration_since(ended.0);
         if remaining.is_positive() {
             return Ok(Action::RequeueAfter(remaining.unsigned_abs()));
         }

@@ -7,14 +7,14 @@ use api::core::v1::PersistentVolume;
 use client::{Client, ListParams, TypedObject};
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::volume_move::{MoveStep, MovedVolume, TOO_LATE_TO_CANCEL, VolumeMoveSpec, VolumeMoveStatus};
+use keelson_api::volume_operation::State;
 use keelson_api::volume_task::{VolumeTaskSpec, VolumeTaskType};
 use local_volumes::moves::{MovePhase, MoveRequest, MoveState, MoveStatus, printable};
 use local_volumes::task::Task;
 use local_volumes::{JsonAnnotation as _, Progress};
 use volume_planning::moves::{ClusterObjects, MoveOptions};
 
-use super::state::State;
-use super::{Change, Operation, Plan, claim_key, creation_time, request_id};
+use super::{Change, Operation, Plan, claim_key, creation_time, reported_progress, request_id};
 use crate::persistent_volume::copy;
 use crate::volume_move::objects::annotate;
 use crate::volume_move::tasks;
@@ -213,7 +213,7 @@ fn follow(
     let reports = Vec::from_iter(volumes.iter().filter_map(|volume| report_on(volume, &id)));
     match reports.iter().find_map(|report| report.error.as_deref()) {
         Some(error) => State::Blocked("Waiting", printable(error)),
-        None => State::Running(reason, message.into(), total_progress(&reports)),
+        None => State::Running(reason, message.into(), reported_progress(total_progress(&reports))),
     }
 }
 

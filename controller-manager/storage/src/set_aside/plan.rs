@@ -12,11 +12,11 @@ use client::TypedObject;
 use keelson_api::names::{MOVE_ANNOTATION, RESTORE_ORIGIN_ANNOTATION};
 use keelson_api::set_aside_volume::{SetAsideVolumeSpec, SetAsideVolumeStatus};
 use keelson_api::volume_inventory::{SetAsideData, VolumeInventorySpec};
+use keelson_api::within_int64;
 use local_volumes::moves::printable;
 use local_volumes::set_aside::{DataName, previous_nodes};
 use sha2::{Digest as _, Sha256};
 
-use crate::operations::state::within_int64;
 use crate::volume_backup::plan::repository_of;
 use kube_controller_manager_shared::indexes::node_of;
 

@@ -6,14 +6,13 @@
 
 use api::Object as _;
 use jiff::SignedDuration;
-use keelson_api::volume_operation::Phase;
+use keelson_api::volume_operation::{Phase, State};
 use keelson_api::volume_restore::RestoreStep;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::restore::{RestoreRequest, RestoreStatus};
 
 use super::{ObservedRestore, VolumeRestore};
 use crate::operations::creation_time;
-use crate::operations::state::State;
 
 /// For all members to be created and checked.
 const ASSEMBLY_TIME: SignedDuration = SignedDuration::from_mins(2);

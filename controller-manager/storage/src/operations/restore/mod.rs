@@ -19,15 +19,14 @@ use jiff::Timestamp;
 use keelson_api::names::MOVE_ANNOTATION;
 use keelson_api::set_aside_volume::SetAsideVolumeSpec;
 use keelson_api::volume_backup::StoredBackup;
-use keelson_api::volume_operation::NODE_ERROR;
+use keelson_api::volume_operation::{NODE_ERROR, State};
 use keelson_api::volume_restore::{RestoreStep, VolumeRestoreSpec, VolumeRestoreStatus};
 use local_volumes::JsonAnnotation as _;
 use local_volumes::restore::{RestoreRequest, RestoreStatus};
 use volume_planning::moves::ClusterObjects;
 use volume_planning::restore::{caveats, must_delete};
 
-use super::state::State;
-use super::{Change, Operation, Plan, claim_key};
+use super::{Change, Operation, Plan, claim_key, reported_progress};
 use crate::volume_backup::source;
 use kube_controller_manager_shared::cached_pod::CachedPod;
 use kube_controller_manager_shared::indexes::node_of;
@@ -189,7 +188,11 @@ impl ObservedRestore<'_> {
         } else {
             let is_switch = self.object.status.set_aside_volume.is_some();
             let activity = if is_switch { "switching back" } else { "downloading" };
-            State::Running("Downloading", format!("{activity} on {node}"), report.progress)
+            State::Running(
+                "Downloading",
+                format!("{activity} on {node}"),
+                reported_progress(report.progress),
+            )
         };
         let held = pending.filter(|request| request.is_held);
         let mut changes = Vec::from_iter(held.map(|it| Change::UpdateVolume(Box::new(objects::released(volume, it)))));

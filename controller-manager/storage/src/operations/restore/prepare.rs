@@ -7,6 +7,7 @@ use api::storage::v1::StorageClass;
 use jiff::SignedDuration;
 use keelson_api::set_aside_volume::SetAsideVolumeStatus;
 use keelson_api::volume_backup::StoredBackup;
+use keelson_api::volume_operation::State;
 use keelson_api::volume_restore::{Overwrite, RestoreStep, VolumeRestoreStatus};
 use local_volumes::restore::{ExistingData, RestoreRequest};
 use local_volumes::set_aside::{self, DataName};
@@ -19,7 +20,6 @@ use volume_planning::restore::{
 };
 
 use super::{ObservedRestore, VolumeRestore, objects};
-use crate::operations::state::State;
 use crate::operations::{Change, Plan, REQUEST_ID_LENGTH, claim_key, creation_time, request_id};
 use crate::persistent_volume::{copy, from_backup};
 use kube_controller_manager_shared::indexes::node_of;

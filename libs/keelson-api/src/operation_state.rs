@@ -1,15 +1,16 @@
-//! Turns what a plan has found into the phase and conditions of its object.
+//! Turns what a step of an operation has found into the phase and conditions of its object.
 
 use jiff::{SignedDuration, Timestamp};
-use keelson_api::volume_operation::{COMPLETE, FAILED, PROGRESSING, Phase, Progress, Summary};
+
+use crate::volume_operation::{COMPLETE, FAILED, PROGRESSING, Phase, Progress, Summary};
 
 /// For the caches and the other controllers to catch up with objects that were applied together with this one.
 const SETTLE_TIME: SignedDuration = SignedDuration::from_secs(10);
 
 /// The fields are the reason and the message of the conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum State {
-    Running(&'static str, String, Option<local_volumes::Progress>),
+pub enum State {
+    Running(&'static str, String, Option<Progress>),
     /// It goes on once the cause is gone.
     Blocked(&'static str, String),
     Succeeded(String),
@@ -19,11 +20,11 @@ pub(super) enum State {
 }
 
 impl State {
-    pub(super) fn is_final(&self) -> bool {
+    pub fn is_final(&self) -> bool {
         !matches!(self, Self::Running(..) | Self::Blocked(..))
     }
 
-    pub(super) fn reason(&self) -> &'static str {
+    pub fn reason(&self) -> &'static str {
         match self {
             Self::Running(reason, ..) | Self::Blocked(reason, _) | Self::Failed(reason, _) => reason,
             Self::Succeeded(_) => "Succeeded",
@@ -31,7 +32,8 @@ impl State {
         }
     }
 
-    pub(super) fn write_to(&self, summary: &mut Summary, created: Timestamp, now: Timestamp) {
+    /// The last progress stays until there is a newer one, or until the end.
+    pub fn write_to(&self, summary: &mut Summary, created: Timestamp, now: Timestamp) {
         let is_new = summary.start_time.is_none() && now.duration_since(created).abs() < SETTLE_TIME;
         let (phase, message) = match self {
             Self::Running(_, message, _) | Self::Blocked(_, message) => (Phase::Running, message),
@@ -42,13 +44,9 @@ impl State {
         };
         summary.phase = Some(phase);
         summary.message.clone_from(message);
-        summary.progress = match self {
-            Self::Running(_, _, Some(progress)) => Some(Progress {
-                bytes_done: within_int64(progress.done_bytes),
-                total_bytes: within_int64(progress.total_bytes),
-            }),
-            _ => None,
-        };
+        if let Self::Running(_, _, Some(progress)) = self {
+            summary.progress = Some(*progress);
+        }
         let is_progressing = matches!(self, Self::Running(..));
         let reason = self.reason();
         summary
@@ -61,13 +59,9 @@ impl State {
             let condition = if phase == Phase::Succeeded { COMPLETE } else { FAILED };
             summary.conditions.set(condition, true, reason, message, now);
             summary.completion_time = Some(now.into());
+            summary.progress = None;
         }
     }
-}
-
-/// A node can report a number that the API would refuse.
-pub(crate) fn within_int64(number: u64) -> u64 {
-    number.min(i64::MAX.unsigned_abs())
 }
 
 #[cfg(test)]
@@ -98,9 +92,35 @@ mod tests {
             }
             assert_eq!(summary.phase, Some(phase), "{states:?}");
             assert_eq!(summary.completion_time.is_some(), summary.has_ended());
+            assert_eq!(
+                summary.is_warning(),
+                phase == Phase::Failed || states.last() == Some(&&blocked)
+            );
             for condition in [PROGRESSING, COMPLETE, FAILED] {
                 assert_eq!(summary.conditions.is_true(condition), true_condition == Some(condition));
             }
+        }
+    }
+
+    #[test]
+    fn only_an_end_clears_the_progress_and_starts_the_ttl() {
+        let now = Timestamp::UNIX_EPOCH;
+        let progress = Progress {
+            bytes_done: 1,
+            total_bytes: 2,
+        };
+        for (state, has_ended) in [
+            (State::Running("A", String::new(), None), false),
+            (State::Blocked("A", String::new()), false),
+            (State::Succeeded(String::new()), true),
+            (State::Failed("A", String::new()), true),
+        ] {
+            let mut summary = Summary::default();
+            State::Running("A", String::new(), Some(progress)).write_to(&mut summary, now, now);
+            state.write_to(&mut summary, now, now);
+            assert_eq!(summary.progress, (!has_ended).then_some(progress), "{state:?}");
+            let expiries = [Some(0), Some(1), None].map(|ttl| summary.is_expired(ttl, now));
+            assert_eq!(expiries, [has_ended, false, false], "{state:?}");
         }
     }
 }
