@@ -2,13 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::Object as _;
 use api::core::v1::PersistentVolume;
-use api::quantity::Quantity;
 use jiff::Timestamp;
-use keelson_api::names::VOLUME_NODE_LABEL;
-use keelson_api::volume_backup::{StoredBackup, VolumeMode};
-use keelson_host::backups::repositories::sanitized;
+use keelson_api::backup_report::BackupReport;
+use keelson_api::volume_backup::StoredBackup;
 use local_volumes::backup::CompletedBackup;
 use volume_backup::RepositoryPath;
 
@@ -136,22 +133,14 @@ pub(super) fn reported(
     repository: &RepositoryPath,
     backup: CompletedBackup,
 ) -> Option<StoredBackup> {
-    let spec = volume.spec.as_ref()?;
-    let capacity: Quantity = spec.capacity.as_ref()?.get("storage")?.0.parse().ok()?;
-    Some(sanitized(StoredBackup {
-        repository: repository.to_string(),
+    let report = BackupReport {
         id: backup.snapshot,
-        time: backup.time.into(),
+        time: backup.time,
         size_bytes: backup.bytes,
-        capacity_bytes: capacity.as_i64().unsigned_abs(),
-        volume_mode: VolumeMode::new(spec.volume_mode.as_deref() == Some("Block")),
-        storage_class_name: spec.storage_class_name.clone().unwrap_or_default(),
-        access_modes: spec.access_modes.clone()?,
-        location_name: None,
-        node_name: volume.labels().get(VOLUME_NODE_LABEL).cloned(),
         group: backup.group,
-        inconsistent: backup.is_inconsistent,
-    }))
+        is_inconsistent: backup.is_inconsistent,
+    };
+    report.into_stored(volume, repository.to_string())
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 pub mod backup_import;
 pub mod backup_location;
+pub mod backup_report;
 pub mod backup_schedule;
 pub mod cluster_configuration;
 pub mod component;

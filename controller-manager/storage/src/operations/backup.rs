@@ -6,17 +6,16 @@ use api::core::v1::{Node, PersistentVolume};
 use api::{Object as _, ObjectKey};
 use client::{Client, TypedObject};
 use jiff::{SignedDuration, Timestamp};
+use keelson_api::backup_report::BackupReport;
 use keelson_api::names::{BACKUP_REQUEST_ANNOTATION, LOCAL_PROVISIONER, RESTORES_VOLUMES_ANNOTATION};
-use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec, VolumeBackupStatus, VolumeMode};
+use keelson_api::volume_backup::{StoredBackup, VolumeBackupSpec, VolumeBackupStatus};
 use keelson_api::volume_operation::{NODE_ERROR, State};
-use keelson_api::within_int64;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
 use local_volumes::restore::RestoreRequest;
-use volume_backup::Snapshot;
 
 use super::{Change, Operation, Plan, claim_key, reported_progress, request_id};
-use crate::persistent_volume::{bound_volume, copy};
+use crate::persistent_volume::bound_volume;
 use crate::volume_backup::plan::repository_of;
 use kube_controller_manager_shared::indexes::node_of;
 use kube_controller_manager_shared::nodes::is_ready;
@@ -150,27 +149,15 @@ fn refusal(claim: &ObjectKey, volume: &PersistentVolume, node_name: &str, node: 
 /// After a failure, the last good backup is an earlier one.
 fn stored_backup(volume: &PersistentVolume, report: &BackupStatus) -> Option<StoredBackup> {
     let has_succeeded = report.error.is_none() && !report.has_no_data;
-    let backup = report.last_good.as_ref().filter(|_| has_succeeded)?;
-    let spec = volume.spec.as_ref()?;
-    let capacity: api::quantity::Quantity = spec.capacity.as_ref()?.get("storage")?.0.parse().ok()?;
-    Some(StoredBackup {
-        repository: repository_of(volume)?.to_string(),
-        id: Snapshot::is_id(&backup.snapshot).then(|| backup.snapshot.to_ascii_lowercase())?,
-        time: backup.time.into(),
-        size_bytes: within_int64(backup.bytes),
-        capacity_bytes: capacity.as_i64().unsigned_abs(),
-        volume_mode: VolumeMode::new(copy::volume_mode(volume) == "Block"),
-        storage_class_name: spec.storage_class_name.clone().unwrap_or_default(),
-        access_modes: spec.access_modes.clone()?,
-        location_name: None,
-        node_name: node_of(volume).map(String::from),
-        // The node wrote it.
-        group: backup
-            .group
-            .clone()
-            .filter(|group| Snapshot::is_id(&group.id) && i32::try_from(group.size).is_ok()),
-        inconsistent: backup.is_inconsistent,
-    })
+    let backup = report.last_good.clone().filter(|_| has_succeeded)?;
+    let report = BackupReport {
+        id: backup.snapshot,
+        time: backup.time,
+        size_bytes: backup.bytes,
+        group: backup.group,
+        is_inconsistent: backup.is_inconsistent,
+    };
+    report.into_stored(volume, repository_of(volume)?.to_string())
 }
 
 fn result(claim: &ObjectKey, report: &BackupStatus, backup: Option<&StoredBackup>) -> State {

@@ -8,7 +8,6 @@ use std::process::{ChildStdout, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use jiff::Timestamp;
 use keelson_api::volume_backup::{BackupGroup, StoredBackup, VolumeMode};
 use tempfile::TempDir;
 use volume_backup::{Destination, RepositoryPath, Restic, ResticError, Snapshot, VolumeDescription, process};
@@ -30,7 +29,6 @@ const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_LISTING_BYTES: u64 = 64 << 20;
 /// Each costs a run of restic.
 const MAX_KEY_CHECKS: usize = 20;
-const ACCESS_MODES: [&str; 4] = ["ReadWriteOnce", "ReadWriteOncePod", "ReadWriteMany", "ReadOnlyMany"];
 
 /// A backup that can be restored.
 #[derive(Clone, Debug)]
@@ -57,7 +55,7 @@ impl RestorePoint {
 
     pub fn stored(&self) -> StoredBackup {
         let origin = self.snapshot.origin();
-        sanitized(StoredBackup {
+        StoredBackup {
             repository: self.repository.to_string(),
             id: self.snapshot.id.clone(),
             time: self.snapshot.time.into(),
@@ -70,27 +68,9 @@ impl RestorePoint {
             node_name: origin.node,
             group: origin.group.map(|(id, size)| BackupGroup { id, size }),
             inconsistent: origin.is_inconsistent,
-        })
+        }
+        .sanitized()
     }
-}
-
-/// Replaces what a node has made up, and the API would refuse or a terminal would interpret.
-pub fn sanitized(mut backup: StoredBackup) -> StoredBackup {
-    backup.time.0 = backup.time.0.max(Timestamp::UNIX_EPOCH);
-    backup.size_bytes = backup.size_bytes.min(i64::MAX.unsigned_abs());
-    backup.capacity_bytes = backup.capacity_bytes.min(i64::MAX.unsigned_abs());
-    if !RepositoryPath::is_segment(&backup.storage_class_name) {
-        backup.storage_class_name.clear();
-    }
-    backup.access_modes.retain(|mode| ACCESS_MODES.contains(&mode.as_str()));
-    if backup.access_modes.is_empty() {
-        backup.access_modes.push(ACCESS_MODES[0].to_owned());
-    }
-    backup.node_name.take_if(|node| !RepositoryPath::is_segment(node));
-    backup
-        .group
-        .take_if(|group| group.id.len() != 16 || !Snapshot::is_id(&group.id) || i32::try_from(group.size).is_err());
-    backup
 }
 
 pub struct Repositories {
@@ -495,25 +475,6 @@ mod tests {
         std::fs::create_dir(volumes)?;
         assert!(repositories.snapshot_ids(&path)?.is_empty());
         Ok(())
-    }
-
-    #[test]
-    fn invented_tags_do_not_reach_the_api() {
-        let backup = sanitized(StoredBackup {
-            time: Timestamp::MIN.into(),
-            size_bytes: u64::MAX,
-            storage_class_name: "a\nb".into(),
-            access_modes: vec!["All".into()],
-            node_name: Some("\x1b[2J".into()),
-            group: Some(BackupGroup::default()),
-            ..StoredBackup::default()
-        });
-        let expected = StoredBackup {
-            size_bytes: i64::MAX.unsigned_abs(),
-            access_modes: vec!["ReadWriteOnce".into()],
-            ..StoredBackup::default()
-        };
-        assert_eq!(backup, expected);
     }
 
     #[test]
