@@ -1,7 +1,6 @@
 //! Carries out a NamespaceRestore: chooses the backups, claims the namespace, imports the volumes' backups, creates the
 //! objects, and waits for the data. Each choice is in the status before anything depends on it.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
@@ -18,13 +17,11 @@ use keelson_api::namespace_restore::{MAX_WARNINGS, NamespaceRestoreSpec, Namespa
 use keelson_api::volume_operation::State;
 use keelson_host::backups::catalog_report::IMPORTING;
 use keelson_host::backups::claims::ClaimName;
-use keelson_host::backups::objects::is_absent;
 use keelson_host::backups::repositories::Repositories;
-use keelson_host::backups::search_path::{SearchPath, oldest_first};
+use keelson_host::backups::search_path::SearchPath;
 use keelson_host::system::block_on;
 use keelson_host::system::output::single_line;
 use serde_json::{Value, json};
-use volume_backup::ResticError;
 
 use super::choose::{Found, Request, SavedClaim};
 use super::create::Pass;
@@ -119,17 +116,6 @@ impl Step<'_, NamespaceRestoreSpec> {
         Ok(Repositories::named(name, access))
     }
 
-    fn search_path(&self) -> Result<SearchPath> {
-        let named = self.object.spec.location_name.as_deref();
-        let mut search_path = SearchPath::new(self.location(named)?);
-        for (name, location) in &self.locations.others {
-            if named.is_none() && location.own_until.is_some() {
-                search_path.add_previous(name, self.location(Some(name)));
-            }
-        }
-        Ok(search_path)
-    }
-
     fn load_objects(&self, stored: &StoredObjects) -> Result<Vec<Value>> {
         let location = self.location(stored.location_name.as_deref())?;
         location.load_objects(&self.object.spec.source_namespace, stored)
@@ -143,7 +129,8 @@ impl Step<'_, NamespaceRestoreSpec> {
         if let Some(refusal) = check_target(spec.target(), target.as_ref(), self.object.name(), self.uid()) {
             return Ok(refusal);
         }
-        let search_path = self.search_path()?;
+        let search_path =
+            SearchPath::with_credentials(self.api, spec.location_name.as_deref(), |name| self.location(name))?;
         // The creation time is rounded down, like those of the backups.
         let before = spec.before.map_or(self.creation_time(), |time| time.0);
         let object_backups = search_path.object_backups(source)?;
@@ -239,29 +226,15 @@ impl Step<'_, NamespaceRestoreSpec> {
         claim: &PersistentVolumeClaim,
         is_own: bool,
     ) -> Result<(Vec<Found>, bool)> {
-        let has_other_key = Cell::new(false);
         let name = ClaimName::parse(claim.name(), &self.object.spec.source_namespace)?;
-        let points = search_path.search(|location| {
-            let mut points = Vec::new();
-            let mut paths = location.of_claim(&name)?;
-            paths.retain(|path| (path.uid == claim.uid()) == is_own);
-            for path in &paths {
-                match location.points_in_background(path) {
-                    Err(error) if matches!(error.downcast_ref(), Some(ResticError::WrongPassword)) => {
-                        has_other_key.set(true)
-                    }
-                    Err(error) if is_absent(&error) => (),
-                    found => points.extend(found?),
-                }
-            }
-            Ok(points)
-        })?;
-        let found = oldest_first(points).into_iter().map(|point| Found {
+        let (points, has_other_key) =
+            search_path.points_in_background(&name, |path| (path.uid == claim.uid()) == is_own)?;
+        let found = points.into_iter().map(|point| Found {
             backup: point.stored(),
             is_own,
             namespace_uid: point.snapshot.origin().namespace_uid,
         });
-        Ok((found.collect(), has_other_key.get()))
+        Ok((found.collect(), has_other_key))
     }
 
     /// Also returns warnings.

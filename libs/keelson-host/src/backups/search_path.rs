@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 use keelson_api::backup_location::BackupLocationSpec;
 use keelson_api::namespace_backup::StoredObjects;
-use volume_backup::RepositoryPath;
+use volume_backup::{RepositoryPath, ResticError};
 
 use super::claims::ClaimName;
 use super::repositories::{Repositories, RestorePoint};
@@ -23,6 +23,15 @@ pub struct SearchPath {
     skipped: RefCell<BTreeSet<String>>,
 }
 
+/// What the repositories of a claim's name have.
+struct Reading<'a> {
+    /// Oldest first.
+    points: Vec<RestorePoint>,
+    has_opened_any: bool,
+    /// The repositories that no location opens.
+    failures: Vec<(&'a Repositories, RepositoryPath, anyhow::Error)>,
+}
+
 impl SearchPath {
     pub fn new(first: Repositories) -> Self {
         Self {
@@ -34,18 +43,27 @@ impl SearchPath {
 
     /// Only the BackupLocation with that name, or else the cluster's own location and its previous ones.
     pub fn of_cluster(api: &ApiClient, location: Option<&str>) -> Result<Self> {
-        let mut search_path = Self::new(Repositories::of_location(api, location)?);
+        Self::with_credentials(api, location, |name| Repositories::of_location(api, name))
+    }
+
+    /// Like [`Self::of_cluster`], for a caller that has its own credentials for the locations.
+    pub fn with_credentials(
+        api: &ApiClient,
+        location: Option<&str>,
+        open: impl Fn(Option<&str>) -> Result<Repositories>,
+    ) -> Result<Self> {
+        let mut search_path = Self::new(open(location)?);
         if location.is_none() {
             let objects = block_on(api.list_custom::<BackupLocationSpec>(""))??;
             for object in objects.iter().filter(|object| object.spec.list_for_owners) {
                 let name = object.name();
-                search_path.add_previous(name, Repositories::of_location(api, Some(name)));
+                search_path.add_previous(name, open(Some(name)));
             }
         }
         Ok(search_path)
     }
 
-    pub fn add_previous(&mut self, name: &str, location: Result<Repositories>) {
+    fn add_previous(&mut self, name: &str, location: Result<Repositories>) {
         match location {
             Ok(location) => self.previous.push(location),
             Err(error) => self.skip(name, &error),
@@ -98,37 +116,73 @@ impl SearchPath {
         Ok(found.into_iter().collect())
     }
 
-    /// Oldest first. A repository that cannot be read is an error only if it is `current` in the cluster's own location,
-    /// or if no other can be read.
-    pub fn points_of(&self, claim: &ClaimName, current: Option<&RepositoryPath>) -> Result<Vec<RestorePoint>> {
+    /// Reads those repositories of the claim's name that `is_wanted` accepts.
+    fn read_claim(
+        &self,
+        claim: &ClaimName,
+        is_wanted: impl Fn(&RepositoryPath) -> bool,
+        read: impl Fn(&Repositories, &RepositoryPath) -> Result<Vec<RestorePoint>>,
+    ) -> Result<Reading<'_>> {
         let repositories = self.search(|location| {
-            let paths = location.of_claim(claim)?;
-            Ok(Vec::from_iter(paths.into_iter().map(|path| (location, path))))
+            let paths = location.of_claim(claim)?.into_iter().filter(&is_wanted);
+            Ok(Vec::from_iter(paths.map(|path| (location, path))))
         })?;
         let mut points = Vec::new();
         let mut opened = BTreeSet::new();
         let mut failures = Vec::new();
         for (location, path) in repositories {
-            let url = location.url(&path);
-            match location.points_in(&path) {
-                Ok(found) => {
-                    points.extend(found);
-                    opened.insert(url);
+            match read(location, &path) {
+                Ok(found) => points.extend(found),
+                Err(error) if matches!(error.downcast_ref(), Some(ResticError::NoRepository)) => (),
+                Err(error) => {
+                    failures.push((location, path, error));
+                    continue;
                 }
-                Err(error) => failures.push((url, location.name().is_none() && current == Some(&path), error)),
             }
+            opened.insert(location.url(&path));
         }
-        for (url, is_current, error) in failures {
-            // After a change of the key alone, two locations have the repository, and one opens it.
-            if opened.contains(&url) {
-                continue;
-            }
-            if is_current || opened.is_empty() {
+        // After a change of the key alone, two locations have the repository, and one opens it.
+        failures.retain(|(location, path, _)| !opened.contains(&location.url(path)));
+        Ok(Reading {
+            points: oldest_first(points),
+            has_opened_any: !opened.is_empty(),
+            failures,
+        })
+    }
+
+    /// Oldest first. A repository that cannot be read is an error only if it is `current` in the cluster's own location,
+    /// or if no other can be read.
+    pub fn points_of(&self, claim: &ClaimName, current: Option<&RepositoryPath>) -> Result<Vec<RestorePoint>> {
+        let reading = self.read_claim(claim, |_| true, Repositories::points_in)?;
+        for (location, path, error) in reading.failures {
+            let is_current = location.name().is_none() && current == Some(&path);
+            if is_current || !reading.has_opened_any {
                 return Err(error);
             }
             output::error(format_args!("warning: {error:#}"));
         }
-        Ok(oldest_first(points))
+        Ok(reading.points)
+    }
+
+    /// For a daemon, whose warnings no user reads: a repository that cannot be read counts as a failure of its location.
+    /// Also returns whether there is one that no key opens.
+    pub fn points_in_background(
+        &self,
+        claim: &ClaimName,
+        is_wanted: impl Fn(&RepositoryPath) -> bool,
+    ) -> Result<(Vec<RestorePoint>, bool)> {
+        let reading = self.read_claim(claim, is_wanted, Repositories::points_in_background)?;
+        let mut has_other_key = false;
+        for (location, _, error) in reading.failures {
+            if matches!(error.downcast_ref(), Some(ResticError::WrongPassword)) {
+                has_other_key = true;
+            } else if location.name() == self.first.name() {
+                return Err(error);
+            } else {
+                self.skip(location.name().unwrap_or_default(), &error);
+            }
+        }
+        Ok((reading.points, has_other_key))
     }
 
     /// Oldest first.
@@ -142,7 +196,7 @@ impl SearchPath {
 }
 
 /// Of a backup that was copied to another location, only the first stays.
-pub fn oldest_first(mut points: Vec<RestorePoint>) -> Vec<RestorePoint> {
+fn oldest_first(mut points: Vec<RestorePoint>) -> Vec<RestorePoint> {
     let mut seen = BTreeSet::new();
     points.retain(|point| seen.insert((point.repository.clone(), point.snapshot.id.clone())));
     points.sort_by_key(|point| point.snapshot.time);
@@ -177,6 +231,31 @@ mod tests {
             let found = search_path.all().ok().map(|all| all.len());
             assert_eq!(found, repositories, "{own} {previous}");
             assert_eq!(search_path.skipped().len(), skipped, "{own} {previous}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn repository_is_unreadable_only_if_no_location_opens_it() -> Result<()> {
+        let folder = tempfile::tempdir()?;
+        std::fs::create_dir_all(folder.path().join("shop/data/1"))?;
+        let access = VolumeBackupAccess {
+            destination: Destination::Directory(folder.path().display().to_string()),
+            master_key: "key".into(),
+        };
+        let mut search_path = SearchPath::new(Repositories::new(access.clone()));
+        search_path.add_previous("previous", Ok(Repositories::named("previous", access)));
+        let claim = ClaimName::parse("data", "shop")?;
+        for (opener, wanted_uid, failures) in [("previous", "1", 0), ("neither", "1", 2), ("neither", "2", 0)] {
+            let reading = search_path.read_claim(
+                &claim,
+                |path| path.uid == wanted_uid,
+                |location, _| {
+                    anyhow::ensure!(location.name() == Some(opener), "wrong password");
+                    Ok(Vec::new())
+                },
+            )?;
+            assert_eq!(reading.failures.len(), failures, "{opener} {wanted_uid}");
         }
         Ok(())
     }
