@@ -16,6 +16,7 @@ use local_volumes::state::is_volume_created;
 use volume_backup::RepositoryPath;
 
 use super::collect::Collection;
+use super::discovery::Discovery;
 use super::requests::{Operation, Step};
 use super::{live_namespace, namespace_path};
 
@@ -64,7 +65,8 @@ impl Operation for NamespaceBackupSpec {
             let obstacle = block_on(follow_claims(step, &mut status.claims))??;
             return Ok(obstacle.unwrap_or_else(|| progress(&status.claims)));
         }
-        let Some(collection) = block_on(Collection::read(step.api, name, &status.namespace_uid))?? else {
+        let discovery = block_on(Discovery::read(step.api))??;
+        let Some(collection) = block_on(Collection::read(step.api, &discovery, name, &status.namespace_uid))?? else {
             return Ok(gone());
         };
         let path = RepositoryPath::of_objects(name, &status.namespace_uid).context("the namespace's UID is invalid")?;

@@ -38,21 +38,18 @@ struct PageMetadata {
 
 impl Collection {
     /// `None` if the namespace is being deleted, because some of its objects may be gone.
-    pub async fn read(api: &ApiClient, namespace: &str, uid: &str) -> Result<Option<Self>> {
+    pub async fn read(api: &ApiClient, discovery: &Discovery, namespace: &str, uid: &str) -> Result<Option<Self>> {
         let mut api = api.pinned("/readyz").await.context("no API server is ready")?;
         api.limits.size = MAX_BYTES;
-        let Discovery {
-            mut resources,
-            unavailable,
-        } = Discovery::read(&api).await?;
+        let mut resources = Vec::from_iter(&discovery.resources);
         let mut names = BTreeSet::new();
         resources.retain(|it| saved::is_saved_kind((&it.group, &it.kind)) && names.insert(it.full_name()));
         resources.sort_by_key(|it| it.kind != "Service");
         let mut collection = Self {
-            unread: unavailable,
+            unread: discovery.unavailable.clone(),
             ..Self::default()
         };
-        for resource in &resources {
+        for resource in resources {
             match collection.add_all(&api, resource, namespace).await {
                 // As when a conversion webhook is down.
                 Err(error) if !is_built_in(&resource.group) && status_code(&error).is_some() => {

@@ -1,6 +1,6 @@
 //! The namespaced resources that the cluster serves.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use keelson_host::cluster::api::{ApiClient, percent_encode, status_code};
 use serde::Deserialize;
 
@@ -66,6 +66,8 @@ struct Entry {
 
 impl Discovery {
     pub async fn read(api: &ApiClient) -> Result<Self> {
+        // A server that is starting may not list the custom resources yet.
+        let api = &api.pinned("/readyz").await.context("no API server is ready")?;
         let mut versions = vec![(String::new(), "v1".to_owned())];
         let index: Document = serde_json::from_slice(&api.read("/apis").await?)?;
         for mut group in index.groups {

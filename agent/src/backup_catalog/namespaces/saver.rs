@@ -1,6 +1,6 @@
 //! Backs up the objects of each namespace that has volume backups, when they have changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -16,10 +16,11 @@ use volume_backup::RepositoryPath;
 
 use super::Context;
 use super::collect::Collection;
+use super::discovery::Discovery;
 use crate::backup_catalog::locations::identity;
 use crate::backup_catalog::{claim_of, message};
 
-/// Between two comparisons of a namespace, each of which takes about 50 requests.
+/// Between two comparisons of a namespace, each of which takes a request for each resource.
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_secs(3600);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(900);
@@ -33,6 +34,25 @@ pub(in crate::backup_catalog) struct Saver {
     states: BTreeMap<String, State>,
     next_scan: Instant,
     reported: Option<Vec<String>>,
+    pass: Pass,
+}
+
+/// Namespaces that share one API discovery. All were due before it was read, so none misses a resource that it had then.
+#[derive(Default)]
+struct Pass {
+    /// The UIDs of those that have not had their turn.
+    waiting: BTreeSet<String>,
+    discovery: Option<Discovery>,
+}
+
+impl Pass {
+    /// Starts a new pass with the namespaces that are `due`, unless `uid` is waiting in this one.
+    fn enter<'a>(&mut self, uid: &str, due: impl Iterator<Item = &'a str>) {
+        if !self.waiting.remove(uid) {
+            self.waiting = due.filter(|other| *other != uid).map(String::from).collect();
+            self.discovery = None;
+        }
+    }
 }
 
 /// A namespace with volume backups.
@@ -71,6 +91,7 @@ impl Saver {
             states: BTreeMap::new(),
             next_scan: Instant::now(),
             reported: None,
+            pass: Pass::default(),
         }
     }
 
@@ -80,6 +101,7 @@ impl Saver {
             // Another agent may write backups meanwhile.
             self.states.clear();
             self.reported = None;
+            self.pass = Pass::default();
             return Ok(());
         };
         if Instant::now() < self.next_scan {
@@ -98,9 +120,15 @@ impl Saver {
                 due.push((state.checked, uid));
             }
         }
-        match locations.own.as_ref().zip(due.into_iter().min()) {
-            Some((access, (_, uid))) => self.take_turn(access, uid, &candidates[uid]),
-            None => self.next_scan = Instant::now() + SCAN_INTERVAL,
+        match locations.own.as_ref().zip(due.iter().copied().min()) {
+            Some((access, (_, uid))) => {
+                self.pass.enter(uid, due.iter().map(|(_, uid)| uid.as_str()));
+                self.take_turn(access, uid, &candidates[uid]);
+            }
+            None => {
+                self.pass = Pass::default();
+                self.next_scan = Instant::now() + SCAN_INTERVAL;
+            }
         }
         let problems = self.states.values().filter_map(|state| state.problem.clone());
         let problems = problems.take(MAX_REPORTED).collect();
@@ -167,6 +195,10 @@ impl Saver {
         if let Some(problem) = problem.as_ref().filter(|_| state.problem.is_none()) {
             tracing::warn!("{problem}");
         }
+        // The cause may be a resource that was removed since the discovery.
+        if problem.is_some() {
+            self.pass.discovery = None;
+        }
         state.problem = problem;
         state.checked = Some(Instant::now());
         state.backup_times.clone_from(&candidate.backup_times);
@@ -175,7 +207,7 @@ impl Saver {
 
     /// Returns what the backup lacks.
     fn save(
-        &self,
+        &mut self,
         access: &VolumeBackupAccess,
         location: String,
         name: &str,
@@ -183,7 +215,12 @@ impl Saver {
         state: &mut State,
     ) -> Result<Option<String>> {
         let api = (self.context.shared.connect_as_administrator)()?;
-        let Some(collection) = block_on(Collection::read(&api, name, uid))?? else {
+        let discovery = match self.pass.discovery.take() {
+            Some(discovery) => discovery,
+            None => block_on(Discovery::read(&api))??,
+        };
+        let discovery = self.pass.discovery.insert(discovery);
+        let Some(collection) = block_on(Collection::read(&api, discovery, name, uid))?? else {
             return Ok(None);
         };
         let saved = Some((location, collection.files.digest()));
@@ -199,6 +236,23 @@ impl Saver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn discovery_is_shared_only_by_the_namespaces_that_were_due_before_it() {
+        let mut pass = Pass::default();
+        for (uid, due, is_shared) in [
+            ("a", "a b c", false),
+            ("b", "b c d", true),
+            ("c", "c d a", true),
+            ("d", "d a", false),
+            ("a", "a", true),
+            ("a", "a", false),
+        ] {
+            pass.enter(uid, due.split(' '));
+            assert_eq!(pass.discovery.is_some(), is_shared, "{uid} of {due}");
+            pass.discovery = Some(Discovery::default());
+        }
+    }
 
     #[test]
     fn objects_are_compared_at_the_interval_and_after_a_volume_backup() {
