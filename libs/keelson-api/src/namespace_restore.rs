@@ -1,5 +1,7 @@
 //! NamespaceRestore: creates a namespace's objects and volumes from their backups.
 
+use std::collections::BTreeMap;
+
 use api::CustomKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -82,6 +84,20 @@ pub struct NamespaceRestoreSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(min = 1, max = 63))]
     pub location_name: Option<String>,
+    /// Restores only these resources, and the PersistentVolumeClaims that the selected workloads use. The names are as
+    /// for kubectl, such as `deployments.apps`, `Secret` or `pvc`. The default is `*`, which stands for all.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 100), inner(length(min = 1, max = 400)), extend("x-kubernetes-list-type" = "atomic"))]
+    pub included_resources: Vec<String>,
+    /// Never restores these resources, even if `includedResources` has them or a selected workload uses them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(max = 100), inner(length(min = 1, max = 400)), extend("x-kubernetes-list-type" = "atomic"))]
+    pub excluded_resources: Vec<String>,
+    /// Restores only the objects with these labels, and the PersistentVolumeClaims that the selected workloads use. It
+    /// is written as for `kubectl --selector`, such as `app=db,tier!=cache`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(length(min = 1, max = 4096))]
+    pub label_selector: Option<String>,
     /// Only writes to the status what the restore would do.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
@@ -95,6 +111,10 @@ pub struct NamespaceRestoreSpec {
 impl NamespaceRestoreSpec {
     pub fn target(&self) -> &str {
         self.target_namespace.as_deref().unwrap_or(&self.source_namespace)
+    }
+
+    pub fn has_filter(&self) -> bool {
+        !self.included_resources.is_empty() || !self.excluded_resources.is_empty() || self.label_selector.is_some()
     }
 
     /// What offers the claim's backup to the target.
@@ -141,6 +161,9 @@ pub struct NamespaceRestoreStatus {
     #[serde(skip_serializing_if = "is_default")]
     #[schemars(extend("x-kubernetes-list-type" = "atomic"))]
     pub claims: Vec<ClaimRestore>,
+    /// With a filter: the number of objects of each kind that it selects.
+    #[serde(skip_serializing_if = "is_default")]
+    pub selected: BTreeMap<String, u32>,
     /// The number of objects that were created, or in a dry run would be.
     pub created: u32,
     /// The number of objects that already existed, and are unchanged.

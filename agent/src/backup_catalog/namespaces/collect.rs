@@ -121,6 +121,7 @@ mod tests {
             api_version: "v1".into(),
             kind: kind.into(),
             plural: kind.to_lowercase(),
+            aliases: Vec::new(),
         };
         for (spec, expected) in [(json!({}), true), (json!({"selector": {"a": "b"}}), false)] {
             let mut collection = Collection::default();

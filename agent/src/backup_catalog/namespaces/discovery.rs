@@ -11,6 +11,8 @@ pub(super) struct Resource {
     pub api_version: String,
     pub kind: String,
     pub plural: String,
+    /// The singular and the short names.
+    pub aliases: Vec<String>,
 }
 
 impl Resource {
@@ -56,9 +58,11 @@ struct Version {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Entry {
     name: String,
+    singular_name: String,
+    short_names: Option<Vec<String>>,
     kind: String,
     namespaced: bool,
     verbs: Option<Vec<String>>,
@@ -92,11 +96,14 @@ impl Discovery {
             for entry in document.resources {
                 let allows = |verb: &str| entry.verbs.iter().flatten().any(|it| it == verb);
                 if entry.namespaced && !entry.name.contains('/') && allows("list") && allows("create") {
+                    let mut aliases = entry.short_names.unwrap_or_default();
+                    aliases.push(entry.singular_name);
                     discovery.resources.push(Resource {
                         group: group.clone(),
                         api_version: api_version.clone(),
                         kind: entry.kind,
                         plural: entry.name,
+                        aliases,
                     });
                 }
             }

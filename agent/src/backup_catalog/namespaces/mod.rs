@@ -1,8 +1,8 @@
 //! Backs up and restores whole namespaces.
 //!
 //! [`collect`] reads the objects that [`saved`] selects, for the [`saver`] and for a [`backup`] on request. A [`restore`]
-//! selects its backups with [`choose`], adapts the objects with [`prepare`], sends them with [`create`], and follows the
-//! volumes with [`data`]. [`requests`] drives both kinds.
+//! selects its objects with [`filter`] and its backups with [`choose`], adapts the objects with [`prepare`], sends them
+//! with [`create`], and follows the volumes with [`data`]. [`requests`] drives both kinds.
 //!
 //! They use the node's administrator credentials, so that the agent's own need not read every Secret.
 
@@ -12,6 +12,7 @@ mod collect;
 mod create;
 mod data;
 mod discovery;
+mod filter;
 mod prepare;
 mod requests;
 mod restore;
@@ -109,6 +110,24 @@ fn namespace_path(name: &str) -> String {
 async fn live_namespace(api: &ApiClient, name: &str, uid: &str) -> Result<Option<Namespace>> {
     let namespace = api.get_object::<Namespace>(&namespace_path(name)).await?;
     Ok(namespace.filter(|namespace| namespace.uid() == uid && !namespace.is_deleting()))
+}
+
+/// The volumes of a pod, or of a workload's pod template, each with its JSON pointer.
+fn pod_volumes(object: &Value) -> Vec<(String, &Value)> {
+    let mut volumes = Vec::new();
+    for pod_spec in ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"] {
+        volumes.extend(items(object, &format!("{pod_spec}/volumes")));
+    }
+    volumes
+}
+
+/// The items of the list at `pointer`, each with its own JSON pointer.
+fn items<'a>(object: &'a Value, pointer: &str) -> Vec<(String, &'a Value)> {
+    let list = api::At::at(object, pointer).and_then(Value::as_array);
+    let numbered = list.into_iter().flatten().enumerate();
+    numbered
+        .map(|(index, item)| (format!("{pointer}/{index}"), item))
+        .collect()
 }
 
 /// Removes fields of the map at `pointer`.

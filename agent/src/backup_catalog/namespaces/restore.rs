@@ -25,6 +25,8 @@ use serde_json::{Value, json};
 
 use super::choose::{Found, Request, SavedClaim};
 use super::create::Pass;
+use super::discovery::Discovery;
+use super::filter::{self, Selection};
 use super::prepare::{self, Target};
 use super::requests::{Operation, Step};
 use super::{Header, NAMESPACES, data, live_namespace, namespace_path};
@@ -38,6 +40,7 @@ const MAX_REMEMBERED: usize = 20;
 /// The catalog lists an import's source every five minutes.
 const IMPORT_TIME: SignedDuration = SignedDuration::from_mins(15);
 const MAX_WARNING_CHARS: usize = 700;
+const INVALID_FILTER: &str = "InvalidFilter";
 
 type Status = NamespaceRestoreStatus;
 
@@ -89,8 +92,10 @@ impl Step<'_, NamespaceRestoreSpec> {
         if status.claims.iter().any(|claim| claim.volume_backup_name.is_empty()) {
             return self.import(status);
         }
-        let objects = self.load_objects(&stored)?;
-        self.create(status, &objects)?;
+        match self.select_objects(&stored)? {
+            Ok(selection) => self.create(status, &selection.objects)?,
+            Err(text) => return Ok(State::Failed(INVALID_FILTER, text)),
+        }
         let conditions = &mut status.summary.conditions;
         conditions.set(
             OBJECTS_RESTORED,
@@ -121,6 +126,19 @@ impl Step<'_, NamespaceRestoreSpec> {
         location.load_objects(&self.object.spec.source_namespace, stored)
     }
 
+    /// The inner error is a mistake in the filter.
+    fn select_objects(&self, stored: &StoredObjects) -> Result<Result<Selection, String>> {
+        let objects = self.load_objects(stored)?;
+        if !self.object.spec.has_filter() {
+            return Ok(Ok(Selection {
+                objects,
+                ..Selection::default()
+            }));
+        }
+        let discovery = block_on(Discovery::read(self.api))??;
+        Ok(filter::select(&self.object.spec, &discovery, objects))
+    }
+
     fn plan(&self, status: &mut Status) -> Result<State> {
         let spec = &self.object.spec;
         let source = &spec.source_namespace;
@@ -140,7 +158,11 @@ impl Step<'_, NamespaceRestoreSpec> {
                 format!("{source} has no backup of its objects until {before:.0}; see `keelson namespace backups`"),
             ));
         };
-        let objects = self.load_objects(&stored)?;
+        let selection = match self.select_objects(&stored)? {
+            Ok(selection) => selection,
+            Err(text) => return Ok(State::Failed(INVALID_FILTER, text)),
+        };
+        let objects = selection.objects;
         let mut saved = Vec::new();
         for object in &objects {
             if Header::of(object).group_kind() == ("", "PersistentVolumeClaim") {
@@ -174,12 +196,20 @@ impl Step<'_, NamespaceRestoreSpec> {
         }
         status.claims = claims;
         status.creates_namespace = target.is_none();
+        status.selected = selection.counts;
         status.warnings.clear();
+        if spec.has_filter() && status.creates_namespace && spec.target() == source {
+            let advice = format!(
+                "later backups of {source} lack what the filter leaves out; to restore that, use --before {before:.0}"
+            );
+            warn(status, vec![advice]);
+        }
         if status.creates_namespace {
             let (_, warnings) = self.new_namespace(&objects, status);
             warn(status, warnings);
         }
         warn(status, warnings);
+        warn(status, selection.warnings);
         if spec.dry_run {
             self.create(status, &objects)?;
         }

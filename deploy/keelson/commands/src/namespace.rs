@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api::CustomKind as _;
+use api::labels::Selector;
 use api::meta::ObjectMeta;
 use client::TypedObject;
 use jiff::Timestamp;
@@ -67,6 +68,15 @@ struct RestoreArguments {
     /// The BackupLocation [default: the cluster's own and previous locations].
     #[arg(long, value_name = "NAME")]
     location: Option<String>,
+    /// Restore only these resources, such as deployments,secrets, and the claims that the selected workloads use.
+    #[arg(long, value_name = "RESOURCES", value_delimiter = ',')]
+    include_resources: Vec<String>,
+    /// Do not restore these resources.
+    #[arg(long, value_name = "RESOURCES", value_delimiter = ',')]
+    exclude_resources: Vec<String>,
+    /// Restore only the objects with these labels, such as app=db, and the claims that the selected workloads use.
+    #[arg(short = 'l', long, value_name = "SELECTOR", value_parser = parse_selector)]
+    selector: Option<String>,
     /// Only show what would be restored.
     #[arg(long)]
     dry_run: bool,
@@ -78,6 +88,15 @@ struct RestoreArguments {
 fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
     text.parse()
         .map_err(|_| "expected a time with a zone, such as 2026-03-01T09:00:00Z")
+}
+
+/// An empty one, as from an unset variable, would select everything.
+fn parse_selector(text: &str) -> Result<String, String> {
+    match Selector::parse(text) {
+        Ok(selector) if selector.is_empty() => Err("expected labels, such as app=db".to_owned()),
+        Ok(_) => Ok(text.to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 pub fn run(arguments: &NamespaceArguments) -> Result<()> {
@@ -142,6 +161,9 @@ fn restore(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
         target_namespace: arguments.target.clone(),
         before: arguments.before.map(Into::into),
         location_name: arguments.location.clone(),
+        included_resources: arguments.include_resources.clone(),
+        excluded_resources: arguments.exclude_resources.clone(),
+        label_selector: arguments.selector.clone(),
         dry_run: false,
         ttl_seconds_after_finished: Some(TTL_SECONDS),
     };
@@ -205,6 +227,10 @@ fn describe(status: &NamespaceRestoreStatus) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(objects) = &status.objects {
         lines.push(format!("objects: backup {:.8} of {:.0}", objects.id, objects.time.0));
+    }
+    if !status.selected.is_empty() {
+        let counts = Vec::from_iter(status.selected.iter().map(|(kind, count)| format!("{count} {kind}")));
+        lines.push(format!("the filter selects: {}", counts.join(", ")));
     }
     for claim in &status.claims {
         let backup = &claim.backup;

@@ -96,6 +96,19 @@ fn application_returns_after_its_namespace_is_deleted_and_in_another_cluster() {
     let trial = admin.keelson("namespace restore shop --as again --dry-run");
     has(&trial, &["data-db-0: backup", "binlog-db-0: backup"]);
 
+    eprintln!("--- a filter selects a part of the namespace");
+    let filtered = |flags: &str| format!("namespace restore shop --as part --before {backed_up_at} {flags}");
+    admin.assert_fails(&filtered("--exclude-resources secrtes"), "secrtes");
+    admin.assert_fails(&filtered("--selector app=none"), "selects no object");
+    let trial = admin.keelson(&filtered("--include-resources sts --dry-run"));
+    has(&trial, &["2 PersistentVolumeClaim, 1 StatefulSet", "data-db-0: backup"]);
+    has(
+        &admin.keelson(&filtered("--include-resources ConfigMap")),
+        &["0 volume(s)"],
+    );
+    let part = admin.kubectl.run("get -n part configmaps,statefulsets,pvc -o name");
+    assert_eq!(part.replace("configmap/kube-root-ca.crt", "").trim(), "configmap/db");
+
     // One cluster at a time, which also shows that the second needs nothing from the first.
     let key = fs::read_to_string(production.dir().join("volume-backups.key")).expect("the key");
     drop(production);
