@@ -98,6 +98,17 @@ pub struct NamespaceRestoreSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(min = 1, max = 4096))]
     pub label_selector: Option<String>,
+    /// Replaces StorageClasses in PersistentVolumeClaims and in their templates. A key is a name in the backup, and its
+    /// value a StorageClass of this cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend(
+        "maxProperties" = 64,
+        "additionalProperties" = {"type": "string", "minLength": 1, "maxLength": 253},
+        "x-kubernetes-validations" = [
+            {"rule": "self.all(name, size(name) <= 253)", "message": "a key can have up to 253 characters"},
+        ]
+    ))]
+    pub storage_class_mapping: BTreeMap<String, String>,
     /// Only writes to the status what the restore would do.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
@@ -183,6 +194,9 @@ pub struct ClaimRestore {
     pub name: String,
     /// The backup of its volume.
     pub backup: StoredBackup,
+    /// The StorageClass that `storageClassMapping` gives it instead of the backup's.
+    #[serde(skip_serializing_if = "is_default")]
+    pub storage_class_name: Option<String>,
     /// The UID of the namespace in which that was taken.
     #[serde(rename = "namespaceUID", skip_serializing_if = "is_default")]
     pub namespace_uid: String,
@@ -192,4 +206,13 @@ pub struct ClaimRestore {
     /// Whether the volume has the data.
     #[serde(skip_serializing_if = "is_default")]
     pub finished: bool,
+}
+
+impl ClaimRestore {
+    /// The StorageClass of the restored claim.
+    pub fn class(&self) -> &str {
+        self.storage_class_name
+            .as_deref()
+            .unwrap_or(&self.backup.storage_class_name)
+    }
 }

@@ -234,6 +234,7 @@ mod tests {
                 source: "shop",
                 namespace,
                 claims: &[],
+                classes: &BTreeMap::new(),
             };
             assert_eq!(objection(&header, &target, creates_namespace).is_some(), is_refused);
         }

@@ -19,7 +19,7 @@ use serde_json::json;
 use volume_planning::moves::ClusterObjects;
 use volume_planning::placement::{Placement, Preferences};
 
-use super::namespace_path;
+use super::{STORAGE_CLASSES, namespace_path};
 use crate::backup_catalog::{Caches, message};
 
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -236,12 +236,12 @@ async fn place(
     Ok(())
 }
 
-pub(super) async fn class_of(api: &ApiClient, claim: &ClaimRestore) -> Result<Option<StorageClass>> {
-    let name = &claim.backup.storage_class_name;
+async fn class_of(api: &ApiClient, claim: &ClaimRestore) -> Result<Option<StorageClass>> {
+    let name = claim.class();
     if name.is_empty() {
         return Ok(None);
     }
-    let path = format!("/apis/storage.k8s.io/v1/storageclasses/{}", percent_encode(name));
+    let path = format!("{STORAGE_CLASSES}/{}", percent_encode(name));
     api.get_object(&path).await
 }
 

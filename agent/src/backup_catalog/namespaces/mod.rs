@@ -1,13 +1,14 @@
 //! Backs up and restores whole namespaces.
 //!
 //! [`collect`] reads the objects that [`saved`] selects, for the [`saver`] and for a [`backup`] on request. A [`restore`]
-//! selects its objects with [`filter`] and its backups with [`choose`], adapts the objects with [`prepare`], sends them
-//! with [`create`], and follows the volumes with [`data`]. [`requests`] drives both kinds.
+//! selects its objects with [`filter`] and its backups with [`choose`], adapts the objects with [`prepare`] and
+//! [`classes`], sends them with [`create`], and follows the volumes with [`data`]. [`requests`] drives both kinds.
 //!
 //! They use the node's administrator credentials, so that the agent's own need not read every Secret.
 
 mod backup;
 mod choose;
+mod classes;
 mod collect;
 mod create;
 mod data;
@@ -38,6 +39,7 @@ pub(super) use self::saver::Saver;
 use super::{Caches, Shared};
 
 const NAMESPACES: &str = "/api/v1/namespaces";
+const STORAGE_CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 
 type NamespaceRestore = TypedObject<NamespaceRestoreSpec>;
 

@@ -6,6 +6,7 @@ use api::core::v1::PersistentVolumeClaim;
 use keelson_api::namespace_restore::ClaimRestore;
 use serde_json::{Value, json};
 
+use super::classes::{self, Mapping};
 use super::{Header, remove};
 
 pub(super) const RBAC: &str = "rbac.authorization.k8s.io";
@@ -30,6 +31,7 @@ pub(super) struct Target<'a> {
     pub source: &'a str,
     pub namespace: &'a str,
     pub claims: &'a [ClaimRestore],
+    pub classes: &'a Mapping,
 }
 
 /// Restrictions come before the pods, and what a pod needs before it. An operator finds its objects there, so it adopts
@@ -64,6 +66,7 @@ impl Target<'_> {
         if let Some(namespace) = object.at_mut(HELM_NAMESPACE).filter(|it| **it == self.source) {
             *namespace = self.namespace.into();
         }
+        classes::replace(self.classes, header, &mut object);
         match header.group_kind() {
             ("", "PersistentVolumeClaim") => self.claim(header, &mut object),
             ("", "Service") => self.service(&mut object),
@@ -113,7 +116,7 @@ impl Target<'_> {
         let source =
             json!({"apiGroup": keelson_api::GROUP, "kind": "VolumeBackup", "name": restore.volume_backup_name});
         spec.insert("dataSourceRef".into(), source);
-        spec.insert("storageClassName".into(), json!(restore.backup.storage_class_name));
+        spec.insert("storageClassName".into(), json!(restore.class()));
     }
 
     fn service(&self, object: &mut Value) {
@@ -195,6 +198,7 @@ mod tests {
             source: "shop",
             namespace,
             claims: &claims,
+            classes: &Mapping::new(),
         };
         let object = target.object(&Header::of(&saved), &saved);
         for (pointer, value) in expected.as_object().unwrap() {

@@ -8,6 +8,7 @@ use api::CustomKind as _;
 use api::Object as _;
 use api::core::v1::{Namespace, PersistentVolumeClaim};
 use api::meta::{ObjectMeta, OwnerReference};
+use api::storage::v1::StorageClass;
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::backup_import::BackupImportSpec;
 use keelson_api::backup_location::READY;
@@ -29,9 +30,9 @@ use super::discovery::Discovery;
 use super::filter::{self, Selection};
 use super::prepare::{self, Target};
 use super::requests::{Operation, Step};
-use super::{Header, NAMESPACES, data, live_namespace, namespace_path};
+use super::{Header, NAMESPACES, STORAGE_CLASSES, classes, data, live_namespace, namespace_path};
+use crate::backup_catalog::BY_NAMESPACE;
 use crate::backup_catalog::view::key_of;
-use crate::backup_catalog::{BY_NAMESPACE, message};
 
 /// Annotation on a Namespace: the last NamespaceRestores into it, as `NAME=UID` with commas between them. One that is
 /// created again under its name, as from Git, is refused.
@@ -184,15 +185,14 @@ impl Step<'_, NamespaceRestoreSpec> {
             object_backups: &object_backups,
             unreadable: search_path.skipped(),
         };
-        let (claims, warnings) = match request.choose(&saved) {
+        let (mut claims, mut warnings) = match request.choose(&saved) {
             Ok(chosen) => chosen,
             Err(text) => return Ok(State::Failed("NoVolumeBackup", text)),
         };
-        for claim in &claims {
-            let class = block_on(data::class_of(self.api, claim))??;
-            if let Err(error) = volume_planning::restore::check_class(class.as_ref(), &claim.backup) {
-                return Ok(State::Failed("NoStorageClass", message(&error)));
-            }
+        let existing_classes = block_on(self.api.list_objects::<StorageClass>(STORAGE_CLASSES))??;
+        match classes::assign(&spec.storage_class_mapping, &existing_classes, &objects, &mut claims) {
+            Ok(more) => warnings.extend(more),
+            Err(text) => return Ok(State::Failed("NoStorageClass", text)),
         }
         status.claims = claims;
         status.creates_namespace = target.is_none();
@@ -386,6 +386,7 @@ impl Step<'_, NamespaceRestoreSpec> {
                 source: &spec.source_namespace,
                 namespace: spec.target(),
                 claims: &status.claims,
+                classes: &spec.storage_class_mapping,
             },
             creates_namespace: status.creates_namespace,
             is_dry_run: spec.dry_run,

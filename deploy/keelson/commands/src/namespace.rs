@@ -1,6 +1,6 @@
 //! `keelson namespace`: creates and follows the NamespaceBackups and NamespaceRestores that keelson-agent carries out.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -77,6 +77,9 @@ struct RestoreArguments {
     /// Restore only the objects with these labels, such as app=db, and the claims that the selected workloads use.
     #[arg(short = 'l', long, value_name = "SELECTOR", value_parser = parse_selector)]
     selector: Option<String>,
+    /// Give claims and their templates the StorageClass NEW instead of OLD. Can be repeated.
+    #[arg(long, value_name = "OLD=NEW", value_parser = parse_class_pair)]
+    storage_class: Vec<(String, String)>,
     /// Only show what would be restored.
     #[arg(long)]
     dry_run: bool,
@@ -97,6 +100,22 @@ fn parse_selector(text: &str) -> Result<String, String> {
         Ok(_) => Ok(text.to_owned()),
         Err(error) => Err(error.to_string()),
     }
+}
+
+fn parse_class_pair(text: &str) -> Result<(String, String), &'static str> {
+    match text.split_once('=') {
+        Some((old, new)) if !new.is_empty() => Ok((old.to_owned(), new.to_owned())),
+        _ => Err("expected OLD=NEW, such as fast=standard"),
+    }
+}
+
+fn class_mapping(pairs: &[(String, String)]) -> Result<BTreeMap<String, String>> {
+    let mut mapping = BTreeMap::new();
+    for (old, new) in pairs {
+        let earlier = mapping.insert(old.clone(), new.clone());
+        ensure!(earlier.is_none(), "--storage-class names {old:?} twice");
+    }
+    Ok(mapping)
 }
 
 pub fn run(arguments: &NamespaceArguments) -> Result<()> {
@@ -164,6 +183,7 @@ fn restore(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
         included_resources: arguments.include_resources.clone(),
         excluded_resources: arguments.exclude_resources.clone(),
         label_selector: arguments.selector.clone(),
+        storage_class_mapping: class_mapping(&arguments.storage_class)?,
         dry_run: false,
         ttl_seconds_after_finished: Some(TTL_SECONDS),
     };
@@ -234,8 +254,12 @@ fn describe(status: &NamespaceRestoreStatus) -> Vec<String> {
     }
     for claim in &status.claims {
         let backup = &claim.backup;
+        let class = claim.storage_class_name.as_ref();
+        let class = class
+            .map(|name| format!(", with the StorageClass {name}"))
+            .unwrap_or_default();
         lines.push(format!(
-            "{}: backup {:.8} of {:.0}",
+            "{}: backup {:.8} of {:.0}{class}",
             claim.name, backup.id, backup.time.0
         ));
     }
@@ -303,6 +327,18 @@ mod tests {
     use keelson_api::namespace_restore::ClaimRestore;
 
     use super::*;
+
+    #[test]
+    fn ambiguous_selector_or_class_mapping_is_refused() {
+        for (text, is_valid) in [("app=db,!old", true), ("", false), ("app in (", false)] {
+            assert_eq!(parse_selector(text).is_ok(), is_valid, "{text}");
+        }
+        for (flags, expected) in [("a=b c=b", Some(2)), ("a=b a=c", None), ("a", None), ("a=", None)] {
+            let pairs: Result<Vec<_>, _> = flags.split(' ').map(parse_class_pair).collect();
+            let mapping = pairs.ok().and_then(|pairs| class_mapping(&pairs).ok());
+            assert_eq!(mapping.map(|mapping| mapping.len()), expected, "{flags}");
+        }
+    }
 
     #[test]
     fn namespace_that_returns_is_told_how_to_list_its_backups() {

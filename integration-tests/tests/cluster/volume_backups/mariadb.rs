@@ -49,9 +49,15 @@ spec:
       volumes: [{name: config, configMap: {name: db}}]
   volumeClaimTemplates:
   - metadata: {name: data}
-    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 256Mi}}}
+    spec: {storageClassName: standard, accessModes: [ReadWriteOnce], resources: {requests: {storage: 256Mi}}}
   - metadata: {name: binlog}
     spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 256Mi}}}
+";
+const OTHER_CLASS: &str = "apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: other}
+provisioner: keelson.dev/node-folder
+volumeBindingMode: WaitForFirstConsumer
 ";
 /// It stays out of the binary log, which then has one transaction for each transfer.
 const SCHEMA: &str = "SET sql_log_bin = 0; CREATE DATABASE shop; USE shop; CREATE TABLE transfers (id SERIAL); \
@@ -115,11 +121,20 @@ fn application_returns_after_its_namespace_is_deleted_and_in_another_cluster() {
     let staging = Fixture::single_node("staging");
     import_image(&staging.cluster);
 
-    eprintln!("--- the second cluster restores the same backup with a read-only key");
+    eprintln!("--- the second cluster restores the same backup with a read-only key, into another StorageClass");
     add_location(&staging.admin, &key);
-    staging.admin.keelson(&format!(
-        "namespace restore shop --as staging --location production --before {backed_up_at} --yes"
-    ));
+    let restore = format!(
+        "namespace restore shop --as staging --location production --before {backed_up_at} --yes --storage-class standard=other"
+    );
+    staging.admin.assert_fails(&restore, "does not exist");
+    assert_eq!(staging.kubectl("get statefulsets,pvc -o name"), "");
+    staging.admin.create(OTHER_CLASS);
+    staging.admin.keelson(&restore);
+    let classes = staging.kubectl("get pvc -o jsonpath={.items[*].spec.storageClassName}");
+    assert_eq!(classes, "other other");
+    let template =
+        staging.kubectl("get statefulset db -o jsonpath={.spec.volumeClaimTemplates[0].spec.storageClassName}");
+    assert_eq!(template, "other");
     assert_eq!(consistent_transfers(&staging.admin), restored);
 }
 
