@@ -6,6 +6,7 @@
 
 pub mod backup_import;
 pub mod backup_location;
+pub mod backup_report;
 pub mod backup_schedule;
 pub mod cluster_configuration;
 pub mod component;
@@ -17,6 +18,7 @@ pub mod namespace_backup;
 pub mod namespace_restore;
 pub mod node_agent;
 pub mod node_operation;
+mod operation_state;
 mod schema;
 pub mod set_aside_volume;
 pub mod volume_backup;
@@ -50,6 +52,11 @@ pub fn definitions() -> Vec<Value> {
         volume_restore::definition(),
         volume_task::definition(),
     ]
+}
+
+/// A node can report a number that the API would refuse.
+pub fn within_int64(number: u64) -> u64 {
+    number.min(i64::MAX.unsigned_abs())
 }
 
 /// For `skip_serializing_if`.

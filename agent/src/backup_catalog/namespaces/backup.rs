@@ -6,7 +6,7 @@ use api::core::v1::{Namespace, PersistentVolumeClaim};
 use api::meta::ObjectMeta;
 use keelson_api::namespace_backup::{ClaimBackup, MAX_CLAIMS, NamespaceBackupSpec, NamespaceBackupStatus};
 use keelson_api::volume_backup::VolumeBackupSpec;
-use keelson_api::volume_operation::Phase;
+use keelson_api::volume_operation::{Phase, State};
 use keelson_host::backups::claims::LocalVolume;
 use keelson_host::backups::repositories::Repositories;
 use keelson_host::cluster::api::is_already_exists;
@@ -16,7 +16,8 @@ use local_volumes::state::is_volume_created;
 use volume_backup::RepositoryPath;
 
 use super::collect::Collection;
-use super::requests::{Operation, State, Step};
+use super::discovery::Discovery;
+use super::requests::{Operation, Step};
 use super::{live_namespace, namespace_path};
 
 /// The catalog then lists the backups under objects of its own.
@@ -64,7 +65,8 @@ impl Operation for NamespaceBackupSpec {
             let obstacle = block_on(follow_claims(step, &mut status.claims))??;
             return Ok(obstacle.unwrap_or_else(|| progress(&status.claims)));
         }
-        let Some(collection) = block_on(Collection::read(step.api, name, &status.namespace_uid))?? else {
+        let discovery = block_on(Discovery::read(step.api))??;
+        let Some(collection) = block_on(Collection::read(step.api, &discovery, name, &status.namespace_uid))?? else {
             return Ok(gone());
         };
         let path = RepositoryPath::of_objects(name, &status.namespace_uid).context("the namespace's UID is invalid")?;
@@ -138,10 +140,10 @@ async fn follow_claims(step: &Step<'_, NamespaceBackupSpec>, claims: &mut [Claim
 fn progress(claims: &[ClaimBackup]) -> State {
     let finished = claims.iter().filter(|claim| claim.finished).count();
     if finished == claims.len() {
-        return State::Running("SavingObjects", "backing up the objects".into());
+        return State::Running("SavingObjects", "backing up the objects".into(), None);
     }
     let message = format!("backing up the volumes: {finished} of {} done", claims.len());
-    State::Running("BackingUpVolumes", message)
+    State::Running("BackingUpVolumes", message, None)
 }
 
 fn result(claims: &[ClaimBackup], objects: u32, gap: Option<String>) -> State {

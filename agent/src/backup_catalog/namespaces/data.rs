@@ -9,7 +9,7 @@ use api::storage::v1::StorageClass;
 use api::{Object as _, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::namespace_restore::{ClaimRestore, NamespaceRestoreStatus};
-use keelson_api::volume_operation::Progress;
+use keelson_api::volume_operation::{Progress, State};
 use keelson_host::backups::claims::VOLUMES;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
 use keelson_host::cluster::workloads::claim_names;
@@ -19,8 +19,7 @@ use serde_json::json;
 use volume_planning::moves::ClusterObjects;
 use volume_planning::placement::{Placement, Preferences};
 
-use super::namespace_path;
-use super::requests::State;
+use super::{STORAGE_CLASSES, namespace_path};
 use crate::backup_catalog::{Caches, message};
 
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -152,7 +151,7 @@ pub(super) async fn follow(
     }
     Ok(match obstacle {
         Some(cause) => State::Blocked("VolumeBlocked", cause),
-        None => State::Running("RestoringVolumes", text),
+        None => State::Running("RestoringVolumes", text, None),
     })
 }
 
@@ -237,12 +236,12 @@ async fn place(
     Ok(())
 }
 
-pub(super) async fn class_of(api: &ApiClient, claim: &ClaimRestore) -> Result<Option<StorageClass>> {
-    let name = &claim.backup.storage_class_name;
+async fn class_of(api: &ApiClient, claim: &ClaimRestore) -> Result<Option<StorageClass>> {
+    let name = claim.class();
     if name.is_empty() {
         return Ok(None);
     }
-    let path = format!("/apis/storage.k8s.io/v1/storageclasses/{}", percent_encode(name));
+    let path = format!("{STORAGE_CLASSES}/{}", percent_encode(name));
     api.get_object(&path).await
 }
 

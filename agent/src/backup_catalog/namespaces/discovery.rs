@@ -1,6 +1,6 @@
 //! The namespaced resources that the cluster serves.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use keelson_host::cluster::api::{ApiClient, percent_encode, status_code};
 use serde::Deserialize;
 
@@ -11,6 +11,8 @@ pub(super) struct Resource {
     pub api_version: String,
     pub kind: String,
     pub plural: String,
+    /// The singular and the short names.
+    pub aliases: Vec<String>,
 }
 
 impl Resource {
@@ -56,9 +58,11 @@ struct Version {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Entry {
     name: String,
+    singular_name: String,
+    short_names: Option<Vec<String>>,
     kind: String,
     namespaced: bool,
     verbs: Option<Vec<String>>,
@@ -66,6 +70,8 @@ struct Entry {
 
 impl Discovery {
     pub async fn read(api: &ApiClient) -> Result<Self> {
+        // A server that is starting may not list the custom resources yet.
+        let api = &api.pinned("/readyz").await.context("no API server is ready")?;
         let mut versions = vec![(String::new(), "v1".to_owned())];
         let index: Document = serde_json::from_slice(&api.read("/apis").await?)?;
         for mut group in index.groups {
@@ -90,11 +96,14 @@ impl Discovery {
             for entry in document.resources {
                 let allows = |verb: &str| entry.verbs.iter().flatten().any(|it| it == verb);
                 if entry.namespaced && !entry.name.contains('/') && allows("list") && allows("create") {
+                    let mut aliases = entry.short_names.unwrap_or_default();
+                    aliases.push(entry.singular_name);
                     discovery.resources.push(Resource {
                         group: group.clone(),
                         api_version: api_version.clone(),
                         kind: entry.kind,
                         plural: entry.name,
+                        aliases,
                     });
                 }
             }

@@ -1,7 +1,6 @@
 //! Carries out a NamespaceRestore: chooses the backups, claims the namespace, imports the volumes' backups, creates the
 //! objects, and waits for the data. Each choice is in the status before anything depends on it.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
@@ -9,29 +8,31 @@ use api::CustomKind as _;
 use api::Object as _;
 use api::core::v1::{Namespace, PersistentVolumeClaim};
 use api::meta::{ObjectMeta, OwnerReference};
+use api::storage::v1::StorageClass;
 use jiff::{SignedDuration, Timestamp};
 use keelson_api::backup_import::BackupImportSpec;
 use keelson_api::backup_location::READY;
 use keelson_api::names::RESTORED_FROM_ANNOTATION;
 use keelson_api::namespace_backup::{MAX_CLAIMS, StoredObjects};
 use keelson_api::namespace_restore::{MAX_WARNINGS, NamespaceRestoreSpec, NamespaceRestoreStatus, OBJECTS_RESTORED};
+use keelson_api::volume_operation::State;
 use keelson_host::backups::catalog_report::IMPORTING;
 use keelson_host::backups::claims::ClaimName;
-use keelson_host::backups::objects::is_absent;
 use keelson_host::backups::repositories::Repositories;
-use keelson_host::backups::search_path::{SearchPath, oldest_first};
+use keelson_host::backups::search_path::SearchPath;
 use keelson_host::system::block_on;
 use keelson_host::system::output::single_line;
 use serde_json::{Value, json};
-use volume_backup::ResticError;
 
 use super::choose::{Found, Request, SavedClaim};
 use super::create::Pass;
+use super::discovery::Discovery;
+use super::filter::{self, Selection};
 use super::prepare::{self, Target};
-use super::requests::{Operation, State, Step};
-use super::{Header, NAMESPACES, data, live_namespace, namespace_path};
+use super::requests::{Operation, Step};
+use super::{Header, NAMESPACES, STORAGE_CLASSES, classes, data, live_namespace, namespace_path};
+use crate::backup_catalog::BY_NAMESPACE;
 use crate::backup_catalog::view::key_of;
-use crate::backup_catalog::{BY_NAMESPACE, message};
 
 /// Annotation on a Namespace: the last NamespaceRestores into it, as `NAME=UID` with commas between them. One that is
 /// created again under its name, as from Git, is refused.
@@ -40,6 +41,7 @@ const MAX_REMEMBERED: usize = 20;
 /// The catalog lists an import's source every five minutes.
 const IMPORT_TIME: SignedDuration = SignedDuration::from_mins(15);
 const MAX_WARNING_CHARS: usize = 700;
+const INVALID_FILTER: &str = "InvalidFilter";
 
 type Status = NamespaceRestoreStatus;
 
@@ -91,8 +93,10 @@ impl Step<'_, NamespaceRestoreSpec> {
         if status.claims.iter().any(|claim| claim.volume_backup_name.is_empty()) {
             return self.import(status);
         }
-        let objects = self.load_objects(&stored)?;
-        self.create(status, &objects)?;
+        match self.select_objects(&stored)? {
+            Ok(selection) => self.create(status, &selection.objects)?,
+            Err(text) => return Ok(State::Failed(INVALID_FILTER, text)),
+        }
         let conditions = &mut status.summary.conditions;
         conditions.set(
             OBJECTS_RESTORED,
@@ -104,7 +108,7 @@ impl Step<'_, NamespaceRestoreSpec> {
         if status.claims.is_empty() {
             return Ok(data::result(status, &[]));
         }
-        Ok(State::Running("RestoringVolumes", "restoring the volumes".into()))
+        Ok(State::Running("RestoringVolumes", "restoring the volumes".into(), None))
     }
 
     fn location(&self, name: Option<&str>) -> Result<Repositories> {
@@ -118,20 +122,22 @@ impl Step<'_, NamespaceRestoreSpec> {
         Ok(Repositories::named(name, access))
     }
 
-    fn search_path(&self) -> Result<SearchPath> {
-        let named = self.object.spec.location_name.as_deref();
-        let mut search_path = SearchPath::new(self.location(named)?);
-        for (name, location) in &self.locations.others {
-            if named.is_none() && location.own_until.is_some() {
-                search_path.add_previous(name, self.location(Some(name)));
-            }
-        }
-        Ok(search_path)
-    }
-
     fn load_objects(&self, stored: &StoredObjects) -> Result<Vec<Value>> {
         let location = self.location(stored.location_name.as_deref())?;
         location.load_objects(&self.object.spec.source_namespace, stored)
+    }
+
+    /// The inner error is a mistake in the filter.
+    fn select_objects(&self, stored: &StoredObjects) -> Result<Result<Selection, String>> {
+        let objects = self.load_objects(stored)?;
+        if !self.object.spec.has_filter() {
+            return Ok(Ok(Selection {
+                objects,
+                ..Selection::default()
+            }));
+        }
+        let discovery = block_on(Discovery::read(self.api))??;
+        Ok(filter::select(&self.object.spec, &discovery, objects))
     }
 
     fn plan(&self, status: &mut Status) -> Result<State> {
@@ -142,7 +148,8 @@ impl Step<'_, NamespaceRestoreSpec> {
         if let Some(refusal) = check_target(spec.target(), target.as_ref(), self.object.name(), self.uid()) {
             return Ok(refusal);
         }
-        let search_path = self.search_path()?;
+        let search_path =
+            SearchPath::with_credentials(self.api, spec.location_name.as_deref(), |name| self.location(name))?;
         // The creation time is rounded down, like those of the backups.
         let before = spec.before.map_or(self.creation_time(), |time| time.0);
         let object_backups = search_path.object_backups(source)?;
@@ -152,7 +159,11 @@ impl Step<'_, NamespaceRestoreSpec> {
                 format!("{source} has no backup of its objects until {before:.0}; see `keelson namespace backups`"),
             ));
         };
-        let objects = self.load_objects(&stored)?;
+        let selection = match self.select_objects(&stored)? {
+            Ok(selection) => selection,
+            Err(text) => return Ok(State::Failed(INVALID_FILTER, text)),
+        };
+        let objects = selection.objects;
         let mut saved = Vec::new();
         for object in &objects {
             if Header::of(object).group_kind() == ("", "PersistentVolumeClaim") {
@@ -174,24 +185,31 @@ impl Step<'_, NamespaceRestoreSpec> {
             object_backups: &object_backups,
             unreadable: search_path.skipped(),
         };
-        let (claims, warnings) = match request.choose(&saved) {
+        let (mut claims, mut warnings) = match request.choose(&saved) {
             Ok(chosen) => chosen,
             Err(text) => return Ok(State::Failed("NoVolumeBackup", text)),
         };
-        for claim in &claims {
-            let class = block_on(data::class_of(self.api, claim))??;
-            if let Err(error) = volume_planning::restore::check_class(class.as_ref(), &claim.backup) {
-                return Ok(State::Failed("NoStorageClass", message(&error)));
-            }
+        let existing_classes = block_on(self.api.list_objects::<StorageClass>(STORAGE_CLASSES))??;
+        match classes::assign(&spec.storage_class_mapping, &existing_classes, &objects, &mut claims) {
+            Ok(more) => warnings.extend(more),
+            Err(text) => return Ok(State::Failed("NoStorageClass", text)),
         }
         status.claims = claims;
         status.creates_namespace = target.is_none();
+        status.selected = selection.counts;
         status.warnings.clear();
+        if spec.has_filter() && status.creates_namespace && spec.target() == source {
+            let advice = format!(
+                "later backups of {source} lack what the filter leaves out; to restore that, use --before {before:.0}"
+            );
+            warn(status, vec![advice]);
+        }
         if status.creates_namespace {
             let (_, warnings) = self.new_namespace(&objects, status);
             warn(status, warnings);
         }
         warn(status, warnings);
+        warn(status, selection.warnings);
         if spec.dry_run {
             self.create(status, &objects)?;
         }
@@ -201,7 +219,7 @@ impl Step<'_, NamespaceRestoreSpec> {
             let text = format!("would restore {} object(s) and {volumes} volume(s)", status.created);
             return Ok(State::Succeeded(format!("{text} into {}", spec.target())));
         }
-        Ok(State::Running("Preparing", "preparing the namespace".into()))
+        Ok(State::Running("Preparing", "preparing the namespace".into(), None))
     }
 
     /// Leaves out the claims that exist in the target, and so keep their data.
@@ -238,29 +256,15 @@ impl Step<'_, NamespaceRestoreSpec> {
         claim: &PersistentVolumeClaim,
         is_own: bool,
     ) -> Result<(Vec<Found>, bool)> {
-        let has_other_key = Cell::new(false);
         let name = ClaimName::parse(claim.name(), &self.object.spec.source_namespace)?;
-        let points = search_path.search(|location| {
-            let mut points = Vec::new();
-            let mut paths = location.of_claim(&name)?;
-            paths.retain(|path| (path.uid == claim.uid()) == is_own);
-            for path in &paths {
-                match location.points_in_background(path) {
-                    Err(error) if matches!(error.downcast_ref(), Some(ResticError::WrongPassword)) => {
-                        has_other_key.set(true)
-                    }
-                    Err(error) if is_absent(&error) => (),
-                    found => points.extend(found?),
-                }
-            }
-            Ok(points)
-        })?;
-        let found = oldest_first(points).into_iter().map(|point| Found {
+        let (points, has_other_key) =
+            search_path.points_in_background(&name, |path| (path.uid == claim.uid()) == is_own)?;
+        let found = points.into_iter().map(|point| Found {
             backup: point.stored(),
             is_own,
             namespace_uid: point.snapshot.origin().namespace_uid,
         });
-        Ok((found.collect(), has_other_key.get()))
+        Ok((found.collect(), has_other_key))
     }
 
     /// Also returns warnings.
@@ -382,6 +386,7 @@ impl Step<'_, NamespaceRestoreSpec> {
                 source: &spec.source_namespace,
                 namespace: spec.target(),
                 claims: &status.claims,
+                classes: &spec.storage_class_mapping,
             },
             creates_namespace: status.creates_namespace,
             is_dry_run: spec.dry_run,
@@ -401,8 +406,8 @@ impl Step<'_, NamespaceRestoreSpec> {
 fn import_progress(status: &Status) -> State {
     let missing = status.claims.iter().filter(|claim| claim.volume_backup_name.is_empty());
     match missing.count() {
-        0 => State::Running("CreatingObjects", "creating the objects".into()),
-        count => State::Running("Importing", format!("importing the backups of {count} volume(s)")),
+        0 => State::Running("CreatingObjects", "creating the objects".into(), None),
+        count => State::Running("Importing", format!("importing the backups of {count} volume(s)"), None),
     }
 }
 
@@ -451,7 +456,7 @@ fn check_target(target: &str, namespace: Option<&Namespace>, name: &str, uid: &s
     let namespace = namespace?;
     if namespace.is_deleting() {
         let message = format!("waiting until the namespace {target} is deleted");
-        return Some(State::Running("TargetTerminating", message));
+        return Some(State::Running("TargetTerminating", message, None));
     }
     let mut entries = restores_of(namespace)
         .split(',')
