@@ -90,6 +90,8 @@ MAIN_FILES = (
     *("*.md", "book.toml", "clippy.toml", "deny.toml", "rustfmt.toml"),
     *(".ci/go-linted", ".ci/ruff.toml", ".ci/run", ".ci/runner/lint.py", ".ci/runner/tests", ".ci/unlinted"),
     "integration-tests/benchmarks",
+    *("deploy/keelson/tests", "kube-proxy/tests", "proto/tests"),
+    *("libs/allocator/tests", "libs/api/tests", "libs/diagnosis/tests", "libs/http-server/tests"),
 )
 # What the `keelson` executable has outside of deploy/keelson.
 HOST_CRATES = ("agent", "libs/keelson-api", "libs/keelson-host")

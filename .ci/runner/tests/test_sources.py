@@ -55,6 +55,12 @@ class RulesTest(unittest.TestCase):
                 for page in re.findall(r'"(?:\.\./)*(docs/[^"]*)"', (ROOT / path).read_text()):
                     self.assertTrue(any(is_under(page, files) for files in readers), f"{path}: {page}")
 
+    def test_files_of_make_test_have_no_test_that_a_part_selects_by_name(self):
+        for path in PATHS:
+            if path.endswith(".rs") and "/tests/" in path and is_under(path, parts.MAIN_FILES):
+                names = re.findall(r"\b(?:fn|mod) (\w*(?:growth|simulation)\w*)", (ROOT / path).read_text())
+                self.assertEqual(names, [], f"{path}: move its directory from MAIN_FILES to CRATE_TESTS")
+
     def test_tools_that_the_conformance_suites_name_are_in_their_keys(self):
         code = "".join(file.read_text() for file in (ROOT / suites.CONFORMANCE_CODE).glob("*.py"))
         named = re.findall(r'"([^"]+)"', "".join(re.findall(r'tools\.named\(.*?\)|containerd="[^"]+"', code)))
@@ -66,6 +72,8 @@ class KeysTest(unittest.TestCase):
         table = {
             "CONTRIBUTING.md": [],
             ".ci/runner/tests/test_runner.py": [],
+            "deploy/keelson/tests/workspace.rs": [],
+            "kube-proxy/tests/kernel/peers.rs": [],
             "docs/index.md": full("systemd"),
             "README.md": full("systemd"),
             "docs/install/switch-components.md": full("systemd migration"),
@@ -111,6 +119,7 @@ class AffectedTest(unittest.TestCase):
     def test_parts_that_a_file_affects(self):
         for path, expected in [
             ("ARCHITECTURE.md", ""),
+            ("deploy/keelson/tests/docs/main.rs", ""),
             ("integration-tests/ecosystem/scenarios/flux.py", ""),
             ("docs/index.md", "systemd"),
             ("deploy/README.md", "systemd"),
