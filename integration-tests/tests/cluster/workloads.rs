@@ -153,9 +153,8 @@ pub fn sets(cluster: &Cluster) {
     k("wait --for=condition=complete job/sum --timeout=90s");
     has(&k("get job sum"), &["3/3"]);
     assert_eq!(k("logs -l job-name=sum"), "2\n2\n2\n");
-    kubectl.run(&format!(
-        "create job early -n {n} --image=keelson.dev/web:1 -- sleep 60"
-    ));
+    // The image's own command exits on SIGTERM. `sleep` as PID 1 would use up the grace period of 30 seconds.
+    k("create job early --image=keelson.dev/web:1");
     poll("the Job has a pod", || {
         let pods = k("get pods -l job-name=early -o name");
         (!pods.is_empty()).then_some(()).ok_or(pods)
