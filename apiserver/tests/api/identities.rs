@@ -16,12 +16,14 @@ use tower::ServiceExt;
 
 use crate::{MAPS, TestApiServer, TestPki};
 
-const LIFETIME: Duration = Duration::from_secs(15);
+const CLIENT_LIFETIME: Duration = Duration::from_secs(8);
+/// Longer, because the members must start and connect with these certificates.
+const MEMBER_LIFETIME: Duration = Duration::from_secs(15);
 const TIMEOUT: Duration = Duration::from_secs(40);
 const NAMESPACES: &str = "/api/v1/namespaces";
 
-fn expire_soon(params: &mut CertificateParams) {
-    params.not_after = (SystemTime::now() + LIFETIME).into();
+fn expire_after(lifetime: Duration) -> impl FnOnce(&mut CertificateParams) {
+    move |params: &mut CertificateParams| params.not_after = (SystemTime::now() + lifetime).into()
 }
 
 fn daemon_client(port: u16, tls: Arc<ClientTls>) -> client::Api<Namespace> {
@@ -52,8 +54,9 @@ fn reloading(server: &TestApiServer, files: TlsFiles) -> Arc<ClientTls> {
 async fn assert_outlives_certificate<F: AsyncFn() -> bool>(connect: impl FnOnce(&TestApiServer, TlsFiles) -> F) {
     let (server, _) = TestApiServer::start().await;
     let pki = TestPki::load(server.dir.path());
-    let call = connect(&server, pki.issue_with("renewed", "system:masters", expire_soon));
-    let expiry = Instant::now() + LIFETIME + Duration::from_secs(2);
+    let files = pki.issue_with("renewed", "system:masters", expire_after(CLIENT_LIFETIME));
+    let call = connect(&server, files);
+    let expiry = Instant::now() + CLIENT_LIFETIME + Duration::from_secs(2);
     assert!(succeeds_by(expiry, &call).await, "before the renewal");
     pki.issue("renewed", "system:masters");
     sleep_until(expiry).await;
@@ -107,17 +110,17 @@ async fn raft_members_outlive_their_certificates() {
     let servers = TestApiServer::replicas(|settings| {
         let directory = settings.client_ca_file.as_ref().unwrap().parent().unwrap().to_owned();
         let name = format!("member-{}", settings.raft_id.unwrap());
-        let files = TestPki::load(&directory).issue_with(&name, "keelson:apiservers", expire_soon);
+        let files = TestPki::load(&directory).issue_with(&name, "keelson:apiservers", expire_after(MEMBER_LIFETIME));
         settings.tls_cert_file = Some(files.certificate);
         settings.tls_private_key_file = Some(files.key);
         // Independent of the startup, which may take longer than the lifetime.
         std::thread::spawn(move || {
-            std::thread::sleep(LIFETIME / 3);
+            std::thread::sleep(MEMBER_LIFETIME / 3);
             TestPki::load(&directory).issue(&name, "keelson:apiservers");
         });
     })
     .await;
-    sleep(LIFETIME + Duration::from_secs(2)).await;
+    sleep(MEMBER_LIFETIME + Duration::from_secs(2)).await;
     for (_, admin) in &servers {
         let write = async || {
             admin
