@@ -31,8 +31,7 @@ impl Context {
         registry: prometheus::Registry,
         shutdown: Shutdown,
     ) -> Result<Self> {
-        let queues = WorkqueueMetrics::new();
-        queues.register(&registry)?;
+        let queues = WorkqueueMetrics::new(&registry)?;
         Ok(Self {
             events: EventRecorder::new(&client, crate::NAME, &node.name),
             node,

@@ -37,8 +37,7 @@ pub fn run(config: Config, listener: TcpListener, shutdown: Shutdown) -> daemon:
 
 async fn serve_until(config: Config, listener: TcpListener, shutdown: Shutdown) -> anyhow::Result<()> {
     let registry = daemon::metrics::registry();
-    let metrics = controller::WorkqueueMetrics::new();
-    metrics.register(&registry).context("register metrics")?;
+    let metrics = controller::WorkqueueMetrics::new(&registry).context("register metrics")?;
     let target = client::Config::from_kubeconfig(&config.kubeconfig)?.user_agent(NAME);
     let client = Client::new(target.clone())?;
     target.keep_current(&client, shutdown.clone());

@@ -220,7 +220,7 @@ fn start_manager(link: Arc<SimulatedConnection>, names: &str) -> SimulatedProces
     let config = manager::Config::load(flags).expect("a configuration");
     let shutdown = Shutdown::new();
     let inputs = ControllerInputs::new(config);
-    let metrics = controller::WorkqueueMetrics::new();
+    let metrics = controller::WorkqueueMetrics::new(&daemon::metrics::registry()).expect("metrics");
     let setup = controllers::register(link.client(), &inputs, metrics, shutdown.clone());
     tokio::spawn(setup.start());
     SimulatedProcess { link, shutdown }

@@ -3,12 +3,12 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use daemon::metrics::RegistryExt;
 use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{
-    Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
-    Registry,
+    Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
 /// Upstream's buckets: 10 ns to 1000 s by powers of ten.
@@ -42,63 +42,46 @@ pub(crate) struct QueueMetrics {
 }
 
 impl WorkqueueMetrics {
-    /// Not registered yet; see [`Self::register`].
-    #[expect(
-        clippy::expect_used,
-        reason = "the names are literals of this file and every test makes them"
-    )]
-    pub fn new() -> WorkqueueMetrics {
-        let opts = |name: &str, help: &str| Opts::new(format!("workqueue_{name}"), help);
-        let histogram = |name: &str, help: &str| {
-            HistogramVec::new(
-                HistogramOpts::from(opts(name, help)).buckets(BUCKETS.to_vec()),
-                &["name"],
-            )
-            .expect("literal metric name")
-        };
-        WorkqueueMetrics {
-            depth: IntGaugeVec::new(opts("depth", "Keys waiting for a worker"), &["name"])
-                .expect("literal metric name"),
-            adds: IntCounterVec::new(opts("adds_total", "Keys added to the queue"), &["name"])
-                .expect("literal metric name"),
-            retries: IntCounterVec::new(opts("retries_total", "Keys requeued after a failure"), &["name"])
-                .expect("literal metric name"),
-            pauses: IntCounterVec::new(
-                Opts::new(
-                    "workqueue_write_budget_pauses_total",
-                    "Times a key was paused because its write budget was used up",
-                ),
-                &["name"],
-            )
-            .expect("literal metric name"),
-            queue_duration: histogram("queue_duration_seconds", "Time a key waits before a worker takes it"),
-            work_duration: histogram("work_duration_seconds", "Time a worker takes to process a key"),
-            unfinished: UnfinishedWork::new(
-                GaugeVec::new(
-                    opts("unfinished_work_seconds", "Age of the work in progress, summed"),
-                    &["name"],
-                )
-                .expect("literal metric name"),
-                GaugeVec::new(
-                    opts(
-                        "longest_running_processor_seconds",
-                        "Age of the oldest work in progress",
-                    ),
-                    &["name"],
-                )
-                .expect("literal metric name"),
-            ),
-        }
+    /// # Errors
+    ///
+    /// If the registry already has these metrics.
+    pub fn new(registry: &Registry) -> prometheus::Result<Self> {
+        let counter = |name: &str, help: &str| registry.int_counter_vec(name, help, &["name"]);
+        let histogram = |name: &str, help: &str| registry.histogram_vec(name, help, &BUCKETS, &["name"]);
+        let age = |name: &str, help: &str| GaugeVec::new(Opts::new(name, help), &["name"]);
+        Ok(Self {
+            depth: registry.int_gauge_vec("workqueue_depth", "Keys waiting for a worker", &["name"])?,
+            adds: counter("workqueue_adds_total", "Keys added to the queue")?,
+            retries: counter("workqueue_retries_total", "Keys requeued after a failure")?,
+            pauses: counter(
+                "workqueue_write_budget_pauses_total",
+                "Times a key was paused because its write budget was used up",
+            )?,
+            queue_duration: histogram(
+                "workqueue_queue_duration_seconds",
+                "Time a key waits before a worker takes it",
+            )?,
+            work_duration: histogram(
+                "workqueue_work_duration_seconds",
+                "Time a worker takes to process a key",
+            )?,
+            unfinished: registry.registered(UnfinishedWork {
+                sum: age(
+                    "workqueue_unfinished_work_seconds",
+                    "Age of the work in progress, summed",
+                )?,
+                longest: age(
+                    "workqueue_longest_running_processor_seconds",
+                    "Age of the oldest work in progress",
+                )?,
+                watched: Arc::default(),
+            })?,
+        })
     }
 
-    pub fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
-        registry.register(Box::new(self.depth.clone()))?;
-        registry.register(Box::new(self.adds.clone()))?;
-        registry.register(Box::new(self.retries.clone()))?;
-        registry.register(Box::new(self.pauses.clone()))?;
-        registry.register(Box::new(self.queue_duration.clone()))?;
-        registry.register(Box::new(self.work_duration.clone()))?;
-        registry.register(Box::new(self.unfinished.clone()))
+    #[cfg(test)]
+    pub(crate) fn for_test() -> Self {
+        Self::new(&Registry::new()).unwrap()
     }
 
     pub(crate) fn queue(&self, name: &str) -> QueueMetrics {
@@ -124,12 +107,6 @@ impl WorkqueueMetrics {
     }
 }
 
-impl Default for WorkqueueMetrics {
-    fn default() -> Self {
-        WorkqueueMetrics::new()
-    }
-}
-
 /// Computes the ages at scrape time, so no timer is needed.
 #[derive(Clone)]
 struct UnfinishedWork {
@@ -142,16 +119,6 @@ struct ObservedQueue {
     sum: Gauge,
     longest: Gauge,
     queue: Weak<dyn Unfinished>,
-}
-
-impl UnfinishedWork {
-    fn new(sum: GaugeVec, longest: GaugeVec) -> Self {
-        UnfinishedWork {
-            sum,
-            longest,
-            watched: Arc::default(),
-        }
-    }
 }
 
 impl Collector for UnfinishedWork {
@@ -178,9 +145,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn metrics_report_depth_adds_and_age_of_unfinished_work() {
-        let metrics = WorkqueueMetrics::new();
         let registry = Registry::new();
-        metrics.register(&registry).unwrap();
+        let metrics = WorkqueueMetrics::new(&registry).unwrap();
         let queue = Queue::new("deployment", &metrics);
         queue.add("a");
         queue.add("a");

@@ -518,7 +518,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delayed_key_is_ready_after_its_delay() {
-        let queue = Queue::new("test", &WorkqueueMetrics::new());
+        let queue = Queue::new("test", &WorkqueueMetrics::for_test());
         let start = Instant::now();
         queue.add_after("late", Duration::from_secs(30));
         queue.add("now");
@@ -529,7 +529,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn idle_queue_frees_its_write_budgets() {
-        let queue = Queue::new("test", &WorkqueueMetrics::new());
+        let queue = Queue::new("test", &WorkqueueMetrics::for_test());
         let writes = [LoggedWrite {
             request: Default::default(),
             response: Ok(Default::default()),

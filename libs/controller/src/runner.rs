@@ -153,7 +153,7 @@ mod tests {
     where
         F: FnMut(&'static str, usize) -> Result<Action, Error> + Send,
     {
-        let queue = Queue::new("test", &WorkqueueMetrics::new());
+        let queue = Queue::new("test", &WorkqueueMetrics::for_test());
         keys.iter().for_each(|key| queue.add(*key));
         let seen = Arc::new(Mutex::new(Vec::new()));
         let shutdown = CancellationToken::new();
@@ -221,7 +221,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hung_namespace_leaves_a_worker_for_the_others() {
-        let queue = Queue::new("test", &WorkqueueMetrics::new());
+        let queue = Queue::new("test", &WorkqueueMetrics::for_test());
         for key in ["hung/1", "hung/2", "hung/3", "hung/4"] {
             queue.add(key);
         }
