@@ -170,7 +170,7 @@ impl Procedure for ReconfigureProcedure<'_> {
         let [old, new] = configs.map(|config| NodeSettings::new(config, &node.name, listed.control_plane).taints);
         if new
             .iter()
-            .any(|taint| taint["effect"] == "NoExecute" && !old.contains(taint))
+            .any(|taint| taint.effect == "NoExecute" && !old.contains(taint))
         {
             node.ready_replicas = ReadyReplicas::count(api, &node.name).await?.0;
         }

@@ -145,8 +145,7 @@ pub async fn update_node(api: &ApiClient, name: &str, old: &NodeSettings, new: &
         return Ok(());
     }
     let path = format!("/api/v1/nodes/{name}");
-    let node = api.get_optional(&path).await?;
-    if !node.is_null() {
+    if let Some(node) = api.get_object::<Node>(&path).await? {
         api.patch(&path, &new.patch(old, &node)).await?;
     }
     Ok(())

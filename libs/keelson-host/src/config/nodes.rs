@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::core::v1::{Node, Taint};
 use api::names;
 use serde_json::{Map, Value, json};
 
@@ -12,7 +13,7 @@ const CONTROL_PLANE_TAINT: &str = "node-role.kubernetes.io/control-plane:NoSched
 #[derive(Debug, Default, PartialEq)]
 pub struct NodeSettings {
     pub labels: BTreeMap<String, String>,
-    pub taints: Vec<Value>,
+    pub taints: Vec<Taint>,
     pub kubelet: Map<String, Value>,
 }
 
@@ -46,41 +47,40 @@ impl NodeSettings {
     }
 
     /// The merge patch that moves a Node from `old` to these settings, keeping other labels and taints.
-    pub(crate) fn patch(&self, old: &Self, node: &Value) -> Value {
+    pub(crate) fn patch(&self, old: &Self, node: &Node) -> Value {
         let removed = old.labels.keys().map(|key| (key.clone(), Value::Null));
         let mut labels = Map::from_iter(removed);
         labels.extend(self.labels.iter().map(|(key, value)| (key.clone(), json!(value))));
-        let is_managed = |taint| {
+        let is_managed = |taint: &Taint| {
             old.taints
                 .iter()
                 .chain(&self.taints)
                 .any(|own| is_same_taint(own, taint))
         };
-        let others = node["spec"]["taints"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|taint| !is_managed(taint));
+        let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+        let others = taints.filter(|taint| !is_managed(taint));
         json!({
-            "metadata": {"resourceVersion": node["metadata"]["resourceVersion"], "labels": labels},
+            "metadata": {"resourceVersion": node.metadata.resource_version, "labels": labels},
             "spec": {"taints": Vec::from_iter(others.chain(&self.taints))},
         })
     }
 }
 
-fn is_same_taint(a: &Value, b: &Value) -> bool {
-    a["key"] == b["key"] && a["effect"] == b["effect"]
+fn is_same_taint(a: &Taint, b: &Taint) -> bool {
+    a.key == b.key && a.effect == b.effect
 }
 
-pub(crate) fn parse_taint(text: &str) -> Option<Value> {
+pub(crate) fn parse_taint(text: &str) -> Option<Taint> {
     let (pair, effect) = text.rsplit_once(':')?;
     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
     let is_valid = matches!(effect, "NoSchedule" | "PreferNoSchedule" | "NoExecute")
         && names::qualified_name(key).is_empty()
         && names::label_value(value).is_empty();
-    is_valid.then(|| match value {
-        "" => json!({"key": key, "effect": effect}),
-        _ => json!({"key": key, "value": value, "effect": effect}),
+    is_valid.then(|| Taint {
+        key: key.to_owned(),
+        value: (!value.is_empty()).then(|| value.to_owned()),
+        effect: effect.to_owned(),
+        time_added: None,
     })
 }
 

@@ -1,10 +1,11 @@
 use std::collections::BTreeMap;
 
+use api::core::v1::{Node, NodeSpec};
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::file::{self, ConfigFile};
-use super::nodes::NodeSettings;
+use super::nodes::{NodeSettings, parse_taint};
 use super::render::{HostEnvironment, NodeDescription, NodeFiles};
 use super::*;
 
@@ -416,10 +417,18 @@ hosts: [{name: gpu-1, address: 10.0.0.1, labels: {b: host}, taints: ['t=2:NoExec
     );
     let [old, new] = [old, new].map(|config| NodeSettings::new(&config, "gpu-1", true));
     let foreign = json!({"key": "foreign", "effect": "NoSchedule"});
-    let patch = new.patch(
-        &old,
-        &json!({"spec": {"taints": [foreign, {"key": "gone", "effect": "NoSchedule"}]}}),
-    );
+    let spec = NodeSpec {
+        taints: ["foreign:NoSchedule", "gone:NoSchedule"]
+            .into_iter()
+            .map(parse_taint)
+            .collect(),
+        ..NodeSpec::default()
+    };
+    let live = Node {
+        spec: Some(spec),
+        ..Node::default()
+    };
+    let patch = new.patch(&old, &live);
     assert_eq!(
         patch["metadata"]["labels"],
         json!({"gone": null, "a": "group", "b": "host"})
