@@ -303,16 +303,16 @@ fn flapping_link_stays_avoided_until_it_is_stable() {
     for seed in testing::seeds(40) {
         let mut simulation = Simulation::new(seed, 2, 0.05);
         simulation.run(10 * SECOND);
-        let mut rounds_in_use = 0;
+        let mut rounds_not_avoided = 0;
         for _ in 0..50 {
             simulation.cut(0);
             simulation.run(3 * SECOND);
             simulation.repair(0);
             simulation.run_up_to(5 * SECOND);
             assert!(!simulation.avoided.contains(&1), "the healthy peer is avoided");
-            rounds_in_use += usize::from(simulation.avoided.is_empty());
+            rounds_not_avoided += usize::from(simulation.avoided.is_empty());
         }
-        assert!(rounds_in_use < 10, "{rounds_in_use}");
+        assert!(rounds_not_avoided < 10, "{rounds_not_avoided}");
         assert!(simulation.transitions <= 9, "{}", simulation.transitions);
         simulation.run(300 * SECOND);
         assert!(simulation.avoided.is_empty());

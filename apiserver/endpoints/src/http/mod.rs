@@ -1,4 +1,4 @@
-//! REST: requests from `daemon::http` pass the [`stack`] and end in a handler that calls the registry.
+//! REST: requests from `http_server` pass the [`stack`] and end in a handler that calls the registry.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

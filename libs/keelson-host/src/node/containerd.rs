@@ -11,7 +11,7 @@ use super::containerd_registries;
 use super::install::write;
 use crate::cluster::rollout::retry;
 use crate::config::Registries;
-use crate::system::containerd_config::edit::{self, NodeSettings};
+use crate::system::containerd_config::edit::{self, CriSettings};
 use crate::system::containerd_config::{self, CONFIG_FILE, CgroupDriver, PAUSE_IMAGE, cni_links};
 use crate::system::host::{self, RuntimeSupport};
 use crate::system::{output, runtime, selinux};
@@ -211,7 +211,7 @@ pub(super) fn rewrite_drop_in(file: &Path, drop_in: &DocumentMut) -> Result<()> 
     )
 }
 
-fn detect_settings(config: &DocumentMut, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result<NodeSettings> {
+fn detect_settings(config: &DocumentMut, defaults: &DocumentMut, cgroups: CgroupDriver) -> Result<CriSettings> {
     let root = edit::text(config, &["root"]).unwrap_or("/var/lib/containerd");
     fs::create_dir_all(root).with_context(|| format!("cannot create {root}"))?;
     let support = RuntimeSupport::detect(root.as_ref())?;
@@ -227,7 +227,7 @@ fn detect_settings(config: &DocumentMut, defaults: &DocumentMut, cgroups: Cgroup
         vec![shared]
     };
     let crun = host::find_program("crun").filter(|_| host::find_program("runc").is_none());
-    Ok(NodeSettings {
+    Ok(CriSettings {
         systemd_cgroups: cgroups == CgroupDriver::Systemd,
         cni_dirs,
         snapshotter: support.snapshotter,

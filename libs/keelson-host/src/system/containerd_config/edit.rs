@@ -13,7 +13,7 @@ const CRI_IMAGES: &str = "io.containerd.cri.v1.images";
 const CRI_RUNTIME: &str = "io.containerd.cri.v1.runtime";
 const RUNC_SHIM: &str = "io.containerd.runc.v2";
 
-pub struct NodeSettings {
+pub struct CriSettings {
     pub systemd_cgroups: bool,
     /// In search order. Several need [`has_bin_dirs`].
     pub cni_dirs: Vec<String>,
@@ -194,7 +194,7 @@ fn runtime_option<'a>(plugin: &'a str, runtime: &'a str, option: &'a str) -> [&'
     ["plugins", plugin, "containerd", "runtimes", runtime, "options", option]
 }
 
-pub(crate) fn apply(config: &mut DocumentMut, settings: &NodeSettings) {
+pub(crate) fn apply(config: &mut DocumentMut, settings: &CriSettings) {
     let layout = layout(config);
     let Layout { images, runtime, .. } = layout;
     // Docker's package disables CRI.
@@ -276,7 +276,7 @@ pub(crate) fn add_unpack_config(config: &mut DocumentMut, other_snapshotter: Opt
 }
 
 /// Whether the output of `containerd config dump` has the settings without which no pod starts.
-pub(crate) fn is_applied(dump: &DocumentMut, settings: &NodeSettings) -> bool {
+pub(crate) fn is_applied(dump: &DocumentMut, settings: &CriSettings) -> bool {
     let layout = layout(dump);
     let has_driver = |name: &String| uses_systemd_cgroups(dump, name) == settings.systemd_cgroups;
     text(dump, layout.pause_image) == Some(PAUSE_IMAGE) && runc_like_runtimes(dump).iter().all(has_driver)
@@ -300,8 +300,8 @@ mod tests {
         }
     }
 
-    fn settings() -> NodeSettings {
-        NodeSettings {
+    fn settings() -> CriSettings {
+        CriSettings {
             systemd_cgroups: true,
             cni_dirs: vec!["/opt/cni/bin".into(), "/usr/lib/cni".into()],
             snapshotter: "native",
