@@ -1,4 +1,4 @@
-//! REST calls for objects of any kind.
+//! REST calls for objects of any kind, which are therefore JSON values.
 
 use std::collections::HashMap;
 

@@ -2,7 +2,8 @@
 //! seed.
 //!
 //! The controllers get both from libc. This binary overrides those two functions at link time, so `HashMap` order and
-//! status timestamps are the same for the same seed.
+//! status timestamps are the same for the same seed. The store's simulation shares only `testing::randomness`, because
+//! its clock advances in ticks and has a skew for each member.
 
 use std::cell::Cell;
 

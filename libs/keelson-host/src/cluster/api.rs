@@ -1,4 +1,8 @@
-//! The REST client of every command.
+//! The REST client of every command, and of the code that the agent shares with them.
+//!
+//! `libs/client` cannot replace it: that needs Keelson's gRPC API and a client certificate, while commands also use
+//! tokens, exec plugins and kubeadm's API servers. Moving only the agent would delete none of these 1,400 lines
+//! (with the transport and the rollout Lease), and would need the shared code twice.
 
 use std::path::Path;
 use std::sync::Arc;

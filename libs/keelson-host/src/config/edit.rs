@@ -1,6 +1,9 @@
 //! Plans the edits that bring a node's files to what [`NodeFiles`] says.
 //!
 //! Only the flags and keys that it has, or had, are touched, so that the operator's own survive.
+//!
+//! Generated files with drop-ins would save about 650 lines, here and in `arguments`, `overrides`, `flag_value` and
+//! `adopt`. But released nodes have operators' edits in these files, and an earlier release reads them after a rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 
