@@ -8,6 +8,7 @@ use std::borrow::Cow;
 
 use api::ObjectKey;
 use api::core::v1::Node;
+use placement_rules::unschedulable::{INSUFFICIENT, UNTOLERATED_TAINT};
 
 use crate::cluster::ClusterCache;
 use crate::counts::PodQueries;
@@ -41,9 +42,9 @@ impl<T: Into<Cow<'static, str>>> From<T> for Reason {
 impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::InsufficientCpu => f.write_str("Insufficient cpu"),
-            Self::InsufficientMemory => f.write_str("Insufficient memory"),
-            Self::CordonTaint => write!(f, "node(s) had untolerated taint {{{CORDON_TAINT}: }}"),
+            Self::InsufficientCpu => write!(f, "{INSUFFICIENT} cpu"),
+            Self::InsufficientMemory => write!(f, "{INSUFFICIENT} memory"),
+            Self::CordonTaint => write!(f, "{UNTOLERATED_TAINT} {{{CORDON_TAINT}: }}"),
             Self::Other(text) => f.write_str(text),
         }
     }

@@ -13,6 +13,7 @@ use api::{Object, ObjectKey};
 use client::Event;
 use keelson_api::names::LOCAL_PROVISIONER;
 use placement_rules::node::NodeLabelsRef;
+use placement_rules::unschedulable;
 use placement_rules::volume::{
     capacity_bytes, class_of_claim, find_best_match, is_accessible_from, is_in_allowed_topologies, requested_bytes,
 };
@@ -343,7 +344,7 @@ impl VolumeCache {
         let class = self.classes.get(class_of_claim(claim));
         let class = class.filter(|class| class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"));
         let Some(class) = class.filter(|class| volume.is_none() && !is_local_copy(claim, class)) else {
-            return Err("pod has unbound immediate PersistentVolumeClaims".into());
+            return Err(unschedulable::VOLUME_UNBOUND.into());
         };
         // Pods that share the PVC reuse the decision made for the first of them.
         let key = claim.key();
@@ -378,7 +379,7 @@ impl VolumeCache {
         node: NodeLabelsRef<'_>,
     ) -> Result<Vec<VolumeBindingStep>, &'static str> {
         if !needs.bound.iter().all(|volume| is_accessible_from(volume, node)) {
-            return Err("node(s) had volume node affinity conflict");
+            return Err(unschedulable::VOLUME_NODE_AFFINITY);
         }
         let mut steps: Vec<VolumeBindingStep> = Vec::new();
         for UnboundClaim {
@@ -414,7 +415,7 @@ impl VolumeCache {
                     }
                     VolumeBindingStep::Provision { claim: key }
                 }
-                None => return Err("node(s) didn't find available persistent volumes to bind"),
+                None => return Err(unschedulable::VOLUME_UNAVAILABLE),
             });
         }
         Ok(steps)

@@ -1,5 +1,6 @@
 //! LimitRanges: defaults for containers without requests or limits, and bounds for containers, pods and PVCs.
 
+use api::messages::USAGE_PER;
 use api::quantity::Quantity;
 use api::{At, Error, quota};
 use async_trait::async_trait;
@@ -147,13 +148,13 @@ fn check(limit: &Value, kind: &str, observe: &dyn Fn(&str, &str) -> Option<Quant
         let Some(least) = parse_quantity(&bound) else { continue };
         match (observe("requests", &name), observe("limits", &name)) {
             (None, _) => faults.push(format!(
-                "minimum {name} usage per {kind} is {least}.  No request is specified"
+                "minimum {name} {USAGE_PER} {kind} is {least}.  No request is specified"
             )),
             (Some(request), _) if request < least => faults.push(format!(
-                "minimum {name} usage per {kind} is {least}, but request is {request}"
+                "minimum {name} {USAGE_PER} {kind} is {least}, but request is {request}"
             )),
             (_, Some(limit)) if limit < least => faults.push(format!(
-                "minimum {name} usage per {kind} is {least}, but limit is {limit}"
+                "minimum {name} {USAGE_PER} {kind} is {least}, but limit is {limit}"
             )),
             _ => {}
         }
@@ -162,13 +163,13 @@ fn check(limit: &Value, kind: &str, observe: &dyn Fn(&str, &str) -> Option<Quant
         let Some(max) = parse_quantity(&bound) else { continue };
         match (observe("requests", &name), observe("limits", &name)) {
             (_, None) => faults.push(format!(
-                "maximum {name} usage per {kind} is {max}.  No limit is specified"
+                "maximum {name} {USAGE_PER} {kind} is {max}.  No limit is specified"
             )),
             (_, Some(limit)) if limit > max => faults.push(format!(
-                "maximum {name} usage per {kind} is {max}, but limit is {limit}"
+                "maximum {name} {USAGE_PER} {kind} is {max}, but limit is {limit}"
             )),
             (Some(request), _) if request > max => faults.push(format!(
-                "maximum {name} usage per {kind} is {max}, but request is {request}"
+                "maximum {name} {USAGE_PER} {kind} is {max}, but request is {request}"
             )),
             _ => {}
         }
@@ -246,7 +247,7 @@ fn check_claim(limit: &Value, claim: &Value, faults: &mut Vec<String>) {
                 Some(_) => continue,
             };
             faults.push(format!(
-                "{word} {name} usage per PersistentVolumeClaim is {bound}{fault}"
+                "{word} {name} {USAGE_PER} PersistentVolumeClaim is {bound}{fault}"
             ));
         }
     }

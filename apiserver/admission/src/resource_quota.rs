@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use api::messages::{EXCEEDED_QUOTA, FAILED_QUOTA};
 use api::quota::{self, QuotaEvaluator, QuotaScope, ResourceList};
 use api::{At, Error};
 use async_trait::async_trait;
@@ -244,7 +245,7 @@ fn charge(
         wanted
             .counted
             .constraints(wanted.object, &limits)
-            .map_err(|why| format!("failed quota: {name}: {why}"))?;
+            .map_err(|why| format!("{FAILED_QUOTA}: {name}: {why}"))?;
         if limits.keys().any(|name| !used.contains_key(name)) {
             let names: Vec<&str> = limits.keys().map(String::as_str).collect();
             return Err(format!(
@@ -302,7 +303,7 @@ fn check(
     match only(growth) {
         none if none.is_empty() => Ok(()),
         requested => Err(format!(
-            "exceeded quota: {name}, requested: {requested}, used: {}, limited: {}",
+            "{EXCEEDED_QUOTA}: {name}, requested: {requested}, used: {}, limited: {}",
             only(used),
             only(limits)
         )),

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::messages::{NOT_FOUND, SERVICE_ACCOUNT};
 use api::{At, Error};
 use async_trait::async_trait;
 use registry::admission::{AdmissionOperation, AdmissionRequest};
@@ -95,7 +96,7 @@ async fn account(cx: &PluginContext, request: &AdmissionRequest<'_>, name: &str)
             return Ok(account);
         }
     }
-    let why = format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found");
+    let why = format!("error looking up service account {namespace}/{name}: {SERVICE_ACCOUNT} {name:?} {NOT_FOUND}");
     Err(forbidden(request, why))
 }
 

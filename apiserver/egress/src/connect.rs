@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use api::messages::{ADDRESS_NOT_ALLOWED, DIAL_TCP, PROXY_FAILED};
 use futures_util::future::BoxFuture;
 use http::Uri;
 use http_client::proxy::WebProxy;
@@ -51,13 +52,13 @@ pub enum ConnectError {
     #[error("{0}")]
     Resolve(#[from] ResolveError),
     /// Proxying to this address is not allowed.
-    #[error("address not allowed")]
+    #[error("{ADDRESS_NOT_ALLOWED}")]
     NotAllowed,
     /// The proxy failed to connect to the host.
-    #[error("proxy: {0}")]
+    #[error("{PROXY_FAILED}{0}")]
     Proxy(String),
     /// The TCP connection failed.
-    #[error("dial tcp {address}: {why}")]
+    #[error("{DIAL_TCP} {address}: {why}")]
     Dial { address: SocketAddr, why: String },
     /// The TLS handshake or verification failed.
     #[error("{0}")]

@@ -2,6 +2,7 @@
 
 use std::error::Error as StdError;
 
+use api::messages::DEADLINE_EXCEEDED;
 use http::Method;
 
 use super::connect::ConnectError;
@@ -46,7 +47,7 @@ pub enum CallError {
         url: String,
         why: String,
     },
-    #[error("{verb} {url:?}: context deadline exceeded")]
+    #[error("{verb} {url:?}: context {DEADLINE_EXCEEDED}")]
     Timeout {
         /// `Get`, `Post`, ...
         verb: String,
@@ -167,7 +168,7 @@ impl CallError {
         match self {
             Self::Connect { source, .. } => source.to_string(),
             Self::Broken { why, .. } => why.clone(),
-            Self::Timeout { .. } => "context deadline exceeded".to_owned(),
+            Self::Timeout { .. } => "context {DEADLINE_EXCEEDED}".to_owned(),
             other => other.to_string(),
         }
     }

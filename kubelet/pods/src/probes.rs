@@ -6,6 +6,7 @@ use super::handler::{HandlerError, ProbeTarget};
 use super::status::ContainerReadiness;
 use super::status_reporter::StatusReporter;
 use api::core::v1::{Container, Pod, Probe};
+use api::messages::{LIVENESS_PROBE, READINESS_PROBE, STARTUP_PROBE};
 use kubelet_base::cluster::{ClusterApi, EventKind};
 use kubelet_base::metrics::Metrics;
 use kubelet_base::runtime::CriClient;
@@ -33,9 +34,9 @@ const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 impl ProbeKind {
     fn name(self) -> &'static str {
         match self {
-            Self::Liveness => "Liveness",
-            Self::Readiness => "Readiness",
-            Self::Startup => "Startup",
+            Self::Liveness => LIVENESS_PROBE,
+            Self::Readiness => READINESS_PROBE,
+            Self::Startup => STARTUP_PROBE,
         }
     }
 }

@@ -1,13 +1,14 @@
 //! Volume setup errors, in upstream's wording where users search for it.
 
 use super::atomic;
+use api::messages::NOT_FOUND;
 use kubelet_base::cluster::ClusterApiError;
 use kubelet_base::expansion::field::FieldRefError;
 use std::path::PathBuf;
 
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
-    #[error("{kind} \"{name}\" not found")]
+    #[error("{kind} \"{name}\" {NOT_FOUND}")]
     Missing {
         /// `configmap` or `secret`.
         kind: &'static str,

@@ -14,6 +14,7 @@ mod groups;
 mod gvk;
 pub mod ingress;
 pub mod labels;
+pub mod messages;
 pub mod names;
 mod object;
 pub mod quota;

@@ -1,6 +1,7 @@
 //! Tests the backend ports that no readiness probe tests. Objects cannot show whether an application listens on a port,
 //! or only on loopback.
 
+use api::messages::{ADDRESS_NOT_ALLOWED, DEADLINE_EXCEEDED, DIAL_TCP, PROXY_FAILED};
 use futures_util::future::join_all;
 
 use crate::findings::Findings;
@@ -52,11 +53,11 @@ pub(crate) async fn verify(
 /// Any status of the application shows that it listens, and so does a reply that is not HTTP.
 fn has_connected(error: &ReadError) -> bool {
     let failures = [
-        "dial tcp",
-        "proxy: ",
-        "deadline exceeded",
+        DIAL_TCP,
+        PROXY_FAILED,
+        DEADLINE_EXCEEDED,
         "pods/proxy",
-        "address not allowed",
+        ADDRESS_NOT_ALLOWED,
     ];
     !matches!(error.code, 0 | 429) && !failures.iter().any(|failure| error.message.contains(failure))
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::Object;
+use api::messages::SERVICE_UNREACHABLE;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -67,8 +68,8 @@ impl ReadError {
     }
 
     pub fn from_status(code: u16, message: String) -> Self {
-        // The API server's proxy has no reason or code for this.
-        let is_refused = message.starts_with("error trying to reach service") && message.contains("refused");
+        // The API server's proxy has no reason or code for this. "refused" is the operating system's word.
+        let is_refused = message.starts_with(SERVICE_UNREACHABLE) && message.contains("refused");
         let kind = if is_refused {
             ReadErrorKind::ConnectionRefused
         } else {

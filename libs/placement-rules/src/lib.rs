@@ -10,4 +10,5 @@ pub mod node;
 pub mod ports;
 pub mod requests;
 pub mod resources;
+pub mod unschedulable;
 pub mod volume;

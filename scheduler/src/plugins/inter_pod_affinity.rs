@@ -1,6 +1,7 @@
 //! Inter-pod affinity and anti-affinity.
 
 use api::Object;
+use placement_rules::unschedulable;
 
 use crate::affinity::AffinityTerm;
 use crate::cluster::ClusterCache;
@@ -131,13 +132,13 @@ impl NodeCheck for InterPodAffinityCheck<'_> {
             false => has_pods(counts, slot),
         };
         if !self.wanted.iter().all(is_good) {
-            return FilterVerdict::Unresolvable("node(s) didn't match pod affinity rules".into());
+            return FilterVerdict::Unresolvable(unschedulable::POD_AFFINITY.into());
         }
         if self.avoided.iter().any(|others| has_pods(others, slot)) {
-            return FilterVerdict::Unschedulable("node(s) didn't match pod anti-affinity rules".into());
+            return FilterVerdict::Unschedulable(unschedulable::POD_ANTI_AFFINITY.into());
         }
         if self.closed.iter().any(|terms| terms.at(slot) > 0) {
-            return FilterVerdict::Unschedulable("node(s) didn't satisfy existing pods anti-affinity rules".into());
+            return FilterVerdict::Unschedulable(unschedulable::EXISTING_ANTI_AFFINITY.into());
         }
         FilterVerdict::Fits
     }

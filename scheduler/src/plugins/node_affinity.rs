@@ -2,6 +2,7 @@
 
 use api::core::v1::{NodeSelectorTerm, PodSpec, PreferredSchedulingTerm};
 use placement_rules::node::{RequiredNodeAffinity, any_matches, matches};
+use placement_rules::unschedulable;
 
 use crate::cluster::ClusterCache;
 use crate::counts::label_hash;
@@ -12,7 +13,7 @@ use crate::framework::{
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
 
-const NO_MATCH: &str = "node(s) didn't match Pod's node affinity/selector";
+const NO_MATCH: &str = unschedulable::NODE_AFFINITY;
 
 const NOT_ENFORCED: &str = "node(s) didn't match scheduler-enforced node affinity";
 

@@ -4,6 +4,7 @@ use crate::cluster::ClusterCache;
 use crate::framework::{ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};
 use crate::node::NodeInfo;
 use crate::pod::{HostPort, PodInfo, port_order};
+use placement_rules::unschedulable;
 
 #[derive(Debug)]
 pub struct NodePorts;
@@ -54,7 +55,7 @@ impl Filter for NodePorts {
 impl NodeCheck for NodePortsCheck<'_> {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
         match self.collides_with(&node.ports) {
-            true => FilterVerdict::Unschedulable("node(s) didn't have free ports for the requested pod ports".into()),
+            true => FilterVerdict::Unschedulable(unschedulable::HOST_PORTS.into()),
             false => FilterVerdict::Fits,
         }
     }

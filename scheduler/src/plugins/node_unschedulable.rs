@@ -1,6 +1,7 @@
 //! Rejects cordoned nodes, unless the pod tolerates the unschedulable taint.
 
 use placement_rules::node::tolerates;
+use placement_rules::unschedulable;
 
 use crate::cluster::ClusterCache;
 use crate::framework::{CORDON_TAINT, ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};
@@ -49,7 +50,7 @@ impl Filter for NodeUnschedulable {
 impl NodeCheck for NodeUnschedulableCheck {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
         match node.is_unschedulable {
-            true => FilterVerdict::Unresolvable("node(s) were unschedulable".into()),
+            true => FilterVerdict::Unresolvable(unschedulable::CORDONED.into()),
             false => FilterVerdict::Fits,
         }
     }

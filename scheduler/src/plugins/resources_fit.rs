@@ -11,6 +11,7 @@ use crate::plugins::ResourceScoring;
 use crate::pod::PodInfo;
 use crate::profile::PluginArguments;
 use crate::resources::ResourceAmounts;
+use placement_rules::unschedulable;
 
 #[derive(Debug, Default)]
 pub struct ResourcesFit {
@@ -131,7 +132,7 @@ impl NodeCheck for ResourcesFitCheck<'_> {
             .collect();
         // Even an empty node would be too small.
         let is_too_small = lacking.iter().any(|(_, wanted, _, total)| wanted > total);
-        let too_many = is_full.then_some("Too many pods".into());
+        let too_many = is_full.then_some(unschedulable::TOO_MANY_PODS.into());
         let reasons = too_many
             .into_iter()
             .chain(lacking.iter().map(|(name, ..)| insufficient(name)));
@@ -147,7 +148,7 @@ fn insufficient(name: &str) -> Reason {
     match name {
         "cpu" => Reason::InsufficientCpu,
         "memory" => Reason::InsufficientMemory,
-        _ => format!("Insufficient {name}").into(),
+        _ => format!("{} {name}", unschedulable::INSUFFICIENT).into(),
     }
 }
 

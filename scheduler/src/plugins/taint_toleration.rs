@@ -2,6 +2,7 @@
 
 use api::core::v1::{Taint, Toleration};
 use placement_rules::node::tolerates;
+use placement_rules::unschedulable::UNTOLERATED_TAINT;
 
 use crate::cluster::ClusterCache;
 use crate::framework::{
@@ -63,7 +64,7 @@ impl NodeCheck for Tolerations<'_> {
 fn untolerated_reason(taint: &Taint) -> Reason {
     match (taint.key.as_str(), taint.value.as_deref().unwrap_or("")) {
         (CORDON_TAINT, "") => Reason::CordonTaint,
-        (key, value) => format!("node(s) had untolerated taint {{{key}: {value}}}").into(),
+        (key, value) => format!("{UNTOLERATED_TAINT} {{{key}: {value}}}").into(),
     }
 }
 

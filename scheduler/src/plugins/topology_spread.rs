@@ -2,6 +2,7 @@
 
 use api::Object;
 use api::core::v1::Node;
+use placement_rules::unschedulable;
 
 use crate::cluster::ClusterCache;
 use crate::counts::{DomainCounts, Id};
@@ -80,11 +81,11 @@ impl NodeCheck for TopologySpreadCheck<'_> {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
         for (pods, max_pods) in &self.limits {
             let Some(domain) = pods.domain(node.slot) else {
-                let what = "node(s) didn't match pod topology spread constraints (missing required label)";
+                let what = unschedulable::TOPOLOGY_LABEL;
                 return FilterVerdict::Unresolvable(what.into());
             };
             if pods.pods(domain) > *max_pods {
-                return FilterVerdict::Unschedulable("node(s) didn't match pod topology spread constraints".into());
+                return FilterVerdict::Unschedulable(unschedulable::TOPOLOGY_SPREAD.into());
             }
         }
         FilterVerdict::Fits

@@ -8,6 +8,7 @@ use crate::framework::{ClusterEvent, ClusterEventKind, CycleContext, Filter, Fil
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
 use crate::volumes::{AttachableVolume, VolumeCache};
+use placement_rules::unschedulable;
 
 #[derive(Debug)]
 pub struct VolumeLimits;
@@ -79,7 +80,7 @@ impl NodeCheck for VolumeLimitsCheck<'_> {
             wanted > 0 && of(&attached, driver) + wanted > *limit
         };
         match limits.iter().any(is_over) {
-            true => FilterVerdict::Unschedulable("node(s) exceed max volume count".into()),
+            true => FilterVerdict::Unschedulable(unschedulable::VOLUME_COUNT.into()),
             false => FilterVerdict::Fits,
         }
     }

@@ -6,6 +6,7 @@ use crate::cluster::ClusterCache;
 use crate::framework::{ClusterEvent, ClusterEventKind, CycleContext, Filter, FilterVerdict, NodeCheck};
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
+use placement_rules::unschedulable;
 
 #[derive(Debug)]
 pub struct VolumeRestrictions;
@@ -47,7 +48,7 @@ impl Filter for VolumeRestrictions {
 impl NodeCheck for VolumeRestrictionsCheck<'_> {
     /// Every node is rejected, but preemption helps only where the claim is in use.
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
-        let why = "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";
+        let why = unschedulable::VOLUME_IN_USE;
         match self.0.contains(node.name()) {
             true => FilterVerdict::Unschedulable(why.into()),
             false => FilterVerdict::Unresolvable(why.into()),

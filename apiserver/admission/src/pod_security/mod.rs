@@ -6,6 +6,7 @@ mod policy;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::messages::VIOLATES_POD_SECURITY;
 use api::{At, Error, GroupKind};
 use async_trait::async_trait;
 use registry::admission::{AdmissionOperation, AdmissionRequest};
@@ -184,7 +185,7 @@ impl PodSecurity {
             count("enforce", policy.enforce, enforced.is_empty());
         }
         if !enforced.is_empty() {
-            let why = format!("violates PodSecurity \"{}\": {enforced}", policy.enforce);
+            let why = format!("{VIOLATES_POD_SECURITY} \"{}\": {enforced}", policy.enforce);
             return Err(forbidden(request, why));
         }
         let warned = check(policy.warn);

@@ -12,6 +12,7 @@ pub mod peers;
 use std::sync::Arc;
 
 use api::Error;
+use api::messages::SERVICE_UNREACHABLE;
 use arc_swap::ArcSwap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -271,7 +272,7 @@ async fn forward_as_user(
     mut request: Request,
     mut headers: HeaderMap,
 ) -> Result<Response, Error> {
-    let failed = |error: http::Error| Error::service_unavailable(format!("error trying to reach service: {error}"));
+    let failed = |error: http::Error| Error::service_unavailable(format!("{SERVICE_UNREACHABLE}: {error}"));
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
     let uri = caller.at(path).map_err(failed)?;
     headers.extend(identity_headers(&user(&request)).map_err(failed)?);

@@ -11,6 +11,7 @@ use crate::http::body::{self, Body, BodyError, Request, Response, full};
 use crate::http::request_info::RequestInfo;
 use crate::revocation::ClientUpgrade;
 use api::Error;
+use api::messages::{ADDRESS_NOT_ALLOWED, SERVICE_UNREACHABLE};
 use egress::{CallError, EgressClient};
 use futures_util::{StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
@@ -101,14 +102,14 @@ pub(crate) async fn forward(
 }
 
 fn not_allowed() -> Error {
-    Error::bad_request("address not allowed")
+    Error::bad_request(ADDRESS_NOT_ALLOWED)
 }
 
 fn unreachable(error: &CallError) -> Error {
     if error.is_not_allowed() {
         return not_allowed();
     }
-    Error::service_unavailable(format!("error trying to reach service: {}", error.cause()))
+    Error::service_unavailable(format!("{SERVICE_UNREACHABLE}: {}", error.cause()))
 }
 
 /// The client's headers to forward, without credentials and hop-by-hop headers.

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use api::messages::{DIAL_TCP, SERVICE_UNREACHABLE};
 use api::{Error, GroupResource};
 use egress::{ResolveError, host_port, is_proxyable};
 use http::uri::{Authority, PathAndQuery, Scheme};
@@ -139,7 +140,7 @@ fn target(id: &ProxyName<'_>, authority: &str, rest: &str, query: Option<&str>) 
     let unusable = || {
         let port = id.port;
         Error::service_unavailable(format!(
-            "error trying to reach service: dial tcp: lookup tcp/{port}: unknown port"
+            "{SERVICE_UNREACHABLE}: {DIAL_TCP}: lookup tcp/{port}: unknown port"
         ))
     };
     let path = if rest.is_empty() { "/" } else { rest };

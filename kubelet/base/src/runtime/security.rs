@@ -2,6 +2,7 @@
 
 use super::features::RuntimeFeatures;
 use api::core::v1::{Container, Pod, PodSecurityContext, SecurityContext};
+use api::messages::{NON_ROOT, RUN_AS_NON_ROOT};
 use proto::cri;
 use proto::cri::security_profile::ProfileType;
 use std::path::PathBuf;
@@ -30,14 +31,14 @@ const MAX_USER: i64 = i32::MAX as i64;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SecurityContextError {
     /// `runAsNonRoot` with an image whose user is unset or root.
-    #[error("container has runAsNonRoot and image will run as root (pod: \"{pod}\", container: {container})")]
+    #[error("container has {RUN_AS_NON_ROOT} and image will run as root (pod: \"{pod}\", container: {container})")]
     ImageRunsAsRoot {
         /// `name_namespace(uid)`.
         pod: String,
         container: String,
     },
     /// `runAsNonRoot` with `runAsUser: 0`.
-    #[error("container's runAsUser breaks non-root policy (pod: \"{pod}\", container: {container})")]
+    #[error("container's runAsUser breaks {NON_ROOT} policy (pod: \"{pod}\", container: {container})")]
     UserIsRoot {
         /// `name_namespace(uid)`.
         pod: String,
@@ -45,7 +46,7 @@ pub enum SecurityContextError {
     },
     /// `runAsNonRoot` with an image whose user is a name.
     #[error(
-        "container has runAsNonRoot and image has non-numeric user ({user}), cannot verify user is non-root (pod: \"{pod}\", container: {container})"
+        "container has {RUN_AS_NON_ROOT} and image has non-numeric user ({user}), cannot verify user is non-root (pod: \"{pod}\", container: {container})"
     )]
     UserIsName {
         /// The image's user.
@@ -56,7 +57,7 @@ pub enum SecurityContextError {
     },
     /// `runAsNonRoot` with an invalid UID, which the runtime might map to another one, even root.
     #[error(
-        "container has runAsNonRoot and {subject} an invalid user id ({user}). (Must be 1-({MAX_USER})): must be between 0 and {MAX_USER}, inclusive (pod: \"{pod}\", container: {container})"
+        "container has {RUN_AS_NON_ROOT} and {subject} an invalid user id ({user}). (Must be 1-({MAX_USER})): must be between 0 and {MAX_USER}, inclusive (pod: \"{pod}\", container: {container})"
     )]
     NoUser {
         /// `image has` or `runAsUser is`.

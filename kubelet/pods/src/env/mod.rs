@@ -5,6 +5,7 @@ pub(crate) mod file;
 pub(crate) mod services;
 
 use api::core::v1::{Container, EnvVar, EnvVarSource, FileKeySelector, Pod};
+use api::messages::{KEY_NOT_FOUND, NOT_FOUND};
 use kubelet_base::cluster::{ClusterApi, ClusterApiError};
 use kubelet_base::expansion::budget::{TextBudget, TooLarge};
 use kubelet_base::expansion::expand;
@@ -15,13 +16,13 @@ use std::collections::BTreeMap;
 /// An unresolvable variable. The container waits with `CreateContainerConfigError` and this message.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EnvError {
-    #[error("{kind} \"{name}\" not found")]
+    #[error("{kind} \"{name}\" {NOT_FOUND}")]
     Missing {
         /// `configmap` or `secret`.
         kind: &'static str,
         name: String,
     },
-    #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
+    #[error("{KEY_NOT_FOUND} {key} in {kind} {namespace}/{name}")]
     Key {
         /// `ConfigMap` or `Secret`.
         kind: &'static str,

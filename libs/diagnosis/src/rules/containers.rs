@@ -6,6 +6,9 @@ use api::core::v1::{
     Container as ContainerSpec, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
     ContainerStatus, Probe,
 };
+use api::messages::{
+    KEY_NOT_FOUND, LIVENESS_PROBE, NON_ROOT, NOT_FOUND, READINESS_PROBE, RUN_AS_NON_ROOT, STARTUP_PROBE,
+};
 use jiff::Timestamp;
 
 use super::REACTION_SECONDS;
@@ -84,14 +87,19 @@ pub(super) fn not_found(object: ObjectRef) -> Problem {
         .fix(FixAction::Create)
 }
 
+/// The name in a message such as `secret "name" not found`.
+pub(super) fn missing_name<'a>(message: &'a str, kind: &str) -> Option<&'a str> {
+    between(message, &format!("{kind} \""), &format!("\" {NOT_FOUND}"))
+}
+
 /// The missing Secret, ConfigMap or key that a kubelet's message names.
 pub(super) fn missing_reference(namespace: &str, message: &str) -> Option<Problem> {
     ["Secret", "ConfigMap"].into_iter().find_map(|kind| {
-        if let Some(name) = between(message, &format!("{} \"", kind.to_lowercase()), "\" not found") {
+        if let Some(name) = missing_name(message, &kind.to_lowercase()) {
             return Some(not_found(ObjectRef::core(kind, namespace, name)));
         }
         let (key, name) = message
-            .strip_prefix("couldn't find key ")?
+            .strip_prefix(&format!("{KEY_NOT_FOUND} "))?
             .split_once(&format!(" in {kind} {namespace}/"))?;
         let field = if kind == "Secret" { "stringData" } else { "data" };
         Some(
@@ -221,7 +229,7 @@ impl Container<'_> {
                 )
                 .remedy("Load it with `keelson image load`, or change `imagePullPolicy`.")
                 .edit("imagePullPolicy"),
-            "CreateContainerConfigError" if message.contains("runAsNonRoot") || message.contains("non-root") => self
+            "CreateContainerConfigError" if message.contains(RUN_AS_NON_ROOT) || message.contains(NON_ROOT) => self
                 .problem(
                     "RunAsNonRoot",
                     format!("sets runAsNonRoot, but {} may run as root", self.title()),
@@ -296,13 +304,13 @@ impl Container<'_> {
             }
             for (probe, definition, field, reason) in [
                 (
-                    "Liveness",
+                    LIVENESS_PROBE,
                     &self.spec.liveness_probe,
                     "livenessProbe",
                     "LivenessProbeFailed",
                 ),
                 (
-                    "Startup",
+                    STARTUP_PROBE,
                     &self.spec.startup_probe,
                     "startupProbe",
                     "StartupProbeFailed",
@@ -355,7 +363,7 @@ impl Container<'_> {
                 "ReadinessProbeFailed",
                 format!("is not ready: {} fails its readiness probe", self.title()),
             )
-            .detail(self.probe_failure("Readiness", Some(probe))?)
+            .detail(self.probe_failure(READINESS_PROBE, Some(probe))?)
             .remedy("Check the probe's port and path, and the application's log.")
             .log(log_of(self.pod, self.status, false))
             .edit("readinessProbe"),

@@ -1,6 +1,7 @@
 //! Why a pod has no node.
 
 use api::core::v1::{Node, PersistentVolumeClaim};
+use placement_rules::unschedulable::{self, Constraint};
 use unstructured::quantity::Quantity;
 
 use super::{PROGRESS_SECONDS, REACTION_SECONDS, storage};
@@ -11,58 +12,51 @@ use crate::snapshot::Snapshot;
 use crate::text::{listed, listed_pairs};
 use crate::{FixAction, ObjectRef, Problem};
 
-/// A phrase of the scheduler's message, the cause, the field and the remedy. Later filters come first: a node that
-/// fails one of them has passed the earlier ones, so it is the closest to fitting.
-const CAUSES: [(&str, &str, &str, &str); 8] = [
-    (
-        "anti-affinity",
-        "pod anti-affinity excludes the nodes",
-        "affinity",
-        "Add nodes, lower the replicas, or make the rule preferred.",
-    ),
-    (
-        "pod affinity",
-        "no node satisfies its pod affinity",
-        "affinity",
-        "Start the pods that it must run beside, or relax the rule.",
-    ),
-    (
-        "topology spread",
-        "its topology spread cannot be met",
-        "topologySpreadConstraints",
-        "Check the nodes' topology labels, or relax the constraint.",
-    ),
-    (
-        "volume",
-        "its volumes are not available on any node",
-        "volumes",
-        "Check its claims, and the nodes that their volumes are tied to.",
-    ),
-    (
-        "Too many pods",
-        "the nodes have reached their pod limit",
-        "replicas",
-        "Remove pods or add a node.",
-    ),
-    (
-        "free ports",
-        "its hostPort is in use",
-        "hostPort",
-        "Use a Service instead, or run at most one replica per node.",
-    ),
-    (
-        "node affinity/selector",
-        "no node matches its node selector or affinity",
-        "nodeSelector",
-        "Correct the selector, or label a node.",
-    ),
-    (
-        "taint",
-        "it does not tolerate the nodes' taints",
-        "tolerations",
-        "Add a toleration, or remove the taint.",
-    ),
-];
+/// The cause, the field and the remedy.
+fn explain(constraint: Constraint) -> (&'static str, &'static str, &'static str) {
+    match constraint {
+        Constraint::PodAntiAffinity => (
+            "pod anti-affinity excludes the nodes",
+            "affinity",
+            "Add nodes, lower the replicas, or make the rule preferred.",
+        ),
+        Constraint::PodAffinity => (
+            "no node satisfies its pod affinity",
+            "affinity",
+            "Start the pods that it must run beside, or relax the rule.",
+        ),
+        Constraint::TopologySpread => (
+            "its topology spread cannot be met",
+            "topologySpreadConstraints",
+            "Check the nodes' topology labels, or relax the constraint.",
+        ),
+        Constraint::Volume => (
+            "its volumes are not available on any node",
+            "volumes",
+            "Check its claims, and the nodes that their volumes are tied to.",
+        ),
+        Constraint::PodLimit => (
+            "the nodes have reached their pod limit",
+            "replicas",
+            "Remove pods or add a node.",
+        ),
+        Constraint::HostPort => (
+            "its hostPort is in use",
+            "hostPort",
+            "Use a Service instead, or run at most one replica per node.",
+        ),
+        Constraint::NodeAffinity => (
+            "no node matches its node selector or affinity",
+            "nodeSelector",
+            "Correct the selector, or label a node.",
+        ),
+        Constraint::Taint => (
+            "it does not tolerate the nodes' taints",
+            "tolerations",
+            "Add a toleration, or remove the taint.",
+        ),
+    }
+}
 
 pub(super) fn cause(snapshot: &Snapshot, pod: &Pod, workload: ObjectRef) -> Option<Problem> {
     let full = pod.full();
@@ -122,8 +116,7 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Pod, workload: ObjectRef) -> Opti
                 .fix_other(FixAction::Uncordon, ObjectRef::core("Node", "", node)),
         );
     }
-    if let Some((_, rest)) = message.split_once("Insufficient ") {
-        let resource = rest.split([',', ' ']).next().unwrap_or_default().trim_end_matches('.');
+    if let Some(resource) = unschedulable::insufficient_resource(message) {
         let requests: Vec<&str> = spec
             .containers
             .iter()
@@ -148,37 +141,31 @@ pub(super) fn cause(snapshot: &Snapshot, pod: &Pod, workload: ObjectRef) -> Opti
                 .edit("resources"),
         );
     }
-    let lowercase = message.to_lowercase();
-    Some(
-        match CAUSES
-            .iter()
-            .find(|(phrase, ..)| lowercase.contains(&phrase.to_lowercase()))
-        {
-            Some((_, why, field @ "nodeSelector", remedy)) => problem(why)
-                .detail(format!(
-                    "{message} Node selector: {}.",
-                    listed_pairs(pairs(&spec.node_selector))
-                ))
-                .remedy(remedy)
-                .edit(field),
-            Some((_, why, field, remedy)) => problem(why).remedy(remedy).edit(field),
-            None if message.contains("were unschedulable") => {
-                let problem = problem("the nodes are cordoned").remedy("Uncordon a node.");
-                match snapshot
-                    .all::<Node>()
-                    .find(|node| node.spec().unschedulable == Some(true))
-                {
-                    Some(node) => problem.fix_other(FixAction::Uncordon, ObjectRef::of(node)),
-                    None => problem,
-                }
+    Some(match Constraint::closest(message).map(explain) {
+        Some((why, field @ "nodeSelector", remedy)) => problem(why)
+            .detail(format!(
+                "{message} Node selector: {}.",
+                listed_pairs(pairs(&spec.node_selector))
+            ))
+            .remedy(remedy)
+            .edit(field),
+        Some((why, field, remedy)) => problem(why).remedy(remedy).edit(field),
+        None if message.contains(unschedulable::CORDONED) => {
+            let problem = problem("the nodes are cordoned").remedy("Uncordon a node.");
+            match snapshot
+                .all::<Node>()
+                .find(|node| node.spec().unschedulable == Some(true))
+            {
+                Some(node) => problem.fix_other(FixAction::Uncordon, ObjectRef::of(node)),
+                None => problem,
             }
-            None => problem("no node accepts it").remedy(details).edit("spec"),
-        },
-    )
+        }
+        None => problem("no node accepts it").remedy(details).edit("spec"),
+    })
 }
 
 fn cordoned_volume_node<'a>(snapshot: &'a Snapshot, pod: &Pod, message: &str) -> Option<&'a str> {
-    if !message.contains("were unschedulable") || !message.to_lowercase().contains("volume") {
+    if !message.contains(unschedulable::CORDONED) || !Constraint::Volume.is_named_in(message) {
         return None;
     }
     pod.claims()

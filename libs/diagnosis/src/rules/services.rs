@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use api::Object;
 use api::core::v1::Service;
 use api::discovery::v1::EndpointSlice;
+use api::messages::CONNECT_TO;
 
 use super::network_policies::Policies;
 use super::routes::{Backends, RoutesByPort};
@@ -76,7 +77,7 @@ fn unreachable_backend(snapshot: &Snapshot, service: &Service) -> Option<Problem
         !has_selector || selected(snapshot, service).any(|pod| pod.is_ready() && pod.has_address(endpoint.ip()))
     };
     let event = snapshot.warning(service, |event| {
-        let endpoint = between(&event.message, "connect to ", " ").and_then(|text| text.parse().ok());
+        let endpoint = between(&event.message, &format!("{CONNECT_TO} "), " ").and_then(|text| text.parse().ok());
         event.reason == BACKEND_UNREACHABLE && event.age < MAX_UNREACHABLE_AGE_SECONDS && endpoint.is_some_and(is_ready)
     })?;
     let summary = "has an endpoint that a gateway cannot reach";

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use api::Object;
 use api::autoscaling::v2::HorizontalPodAutoscaler;
 use api::batch::v1::{CronJob, Job};
+use api::messages::{EXCEEDED_QUOTA, FAILED_QUOTA, SERVICE_ACCOUNT, USAGE_PER, VIOLATES_POD_SECURITY};
 use api::policy::v1::PodDisruptionBudget;
 
 use super::{PROGRESS_SECONDS, containers};
@@ -97,7 +98,7 @@ fn rejected(workload: ObjectRef, message: &str) -> Problem {
     let namespace = &workload.namespace;
     let cannot_create =
         |why: &str| Problem::critical(workload.clone(), "FailedCreate", format!("cannot create pods: {why}"));
-    let problem = if let Some(quota) = between(message, "exceeded quota: ", ",") {
+    let problem = if let Some(quota) = between(message, &format!("{EXCEEDED_QUOTA}: "), ",") {
         Problem::critical(
             ObjectRef::core("ResourceQuota", namespace, quota),
             "QuotaExceeded",
@@ -105,17 +106,17 @@ fn rejected(workload: ObjectRef, message: &str) -> Problem {
         )
         .remedy("Raise the quota, or lower the replicas or their requests.")
         .edit("hard")
-    } else if let Some(account) = between(message, "serviceaccount \"", "\" not found") {
+    } else if let Some(account) = containers::missing_name(message, SERVICE_ACCOUNT) {
         containers::not_found(ObjectRef::core("ServiceAccount", namespace, account))
-    } else if message.contains("failed quota") {
+    } else if message.contains(FAILED_QUOTA) {
         cannot_create("a ResourceQuota requires requests or limits")
             .remedy("Set them on every container, or add a LimitRange with defaults.")
             .edit("resources")
-    } else if message.contains("violates PodSecurity") {
+    } else if message.contains(VIOLATES_POD_SECURITY) {
         cannot_create("they violate the namespace's Pod Security level")
             .remedy("Change the settings that the message lists.")
             .edit("securityContext")
-    } else if message.contains("usage per ") {
+    } else if message.contains(USAGE_PER) {
         cannot_create("their resources are outside a LimitRange")
             .remedy("Change the requests and limits, or the LimitRange.")
             .edit("resources")
