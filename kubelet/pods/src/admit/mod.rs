@@ -24,6 +24,7 @@ pub(crate) struct AdmissionRejection {
     /// `OutOfcpu`, `NodeAffinity`, ...
     pub reason: String,
     pub message: String,
+    insufficient_resource: Option<String>,
 }
 
 impl AdmissionRejection {
@@ -31,12 +32,13 @@ impl AdmissionRejection {
         Self {
             reason: reason.to_owned(),
             message: message.to_owned(),
+            insufficient_resource: None,
         }
     }
 
     /// The insufficient resource, if that was the cause, in which case preemption could help.
     pub(crate) fn insufficient_resource(&self) -> Option<&str> {
-        self.reason.strip_prefix("OutOf")
+        self.insufficient_resource.as_deref()
     }
 
     pub(crate) fn depends_on_other_pods(&self) -> bool {

@@ -58,9 +58,10 @@ pub(super) fn is_extended(name: &str) -> bool {
         .is_some_and(|(domain, _)| domain != "kubernetes.io" && !domain.ends_with(".kubernetes.io"))
 }
 
-fn out_of(resource: &str, requested: i64, used: i64, capacity: i64) -> AdmissionRejection {
+pub(super) fn out_of(resource: &str, requested: i64, used: i64, capacity: i64) -> AdmissionRejection {
     AdmissionRejection {
         reason: format!("OutOf{resource}"),
+        insufficient_resource: Some(resource.to_owned()),
         message: format!(
             "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
         ),

@@ -224,13 +224,13 @@ fn restart_of_all_containers_needs_its_feature() -> anyhow::Result<()> {
 
 #[test]
 fn rejection_for_what_users_write_to_the_node_is_checked_again() {
-    for (reason, expected) in [
-        ("NodeAffinity", true),
-        ("OutOfexample.com/dongle", true),
-        ("OutOfcpu", false),
-        ("SysctlForbidden", false),
+    for (rejection, expected) in [
+        (AdmissionRejection::new("NodeAffinity", ""), true),
+        (super::resources::out_of("example.com/dongle", 1, 0, 0), true),
+        (super::resources::out_of("cpu", 1, 0, 0), false),
+        (AdmissionRejection::new("SysctlForbidden", ""), false),
     ] {
-        let rejection = AdmissionRejection::new(reason, "");
+        let reason = &rejection.reason;
         assert_eq!(rejection.may_be_from_stale_node(), expected, "{reason}");
     }
 }
