@@ -13,8 +13,6 @@ use crate::framework::{
 use crate::node::NodeInfo;
 use crate::pod::PodInfo;
 
-const NO_MATCH: &str = unschedulable::NODE_AFFINITY;
-
 const NOT_ENFORCED: &str = "node(s) didn't match scheduler-enforced node affinity";
 
 #[derive(Debug, Default)]
@@ -75,7 +73,7 @@ impl Filter for NodeAffinity {
             Some(names) => names.iter().filter_map(|name| cycle.cluster.node(name)).collect(),
             None => cycle.cluster.nodes_with_labels(&wanted_labels(spec))?,
         };
-        Some((nodes, NO_MATCH.into()))
+        Some((nodes, unschedulable::NODE_AFFINITY.into()))
     }
 
     fn remedy(&self) -> &'static str {
@@ -135,7 +133,7 @@ impl NodeCheck for RequiredNodeAffinity<'_> {
     fn check(&self, node: &NodeInfo) -> FilterVerdict {
         match self.accepts(node.site()) {
             true => FilterVerdict::Fits,
-            false => FilterVerdict::Unresolvable(NO_MATCH.into()),
+            false => FilterVerdict::Unresolvable(unschedulable::NODE_AFFINITY.into()),
         }
     }
 }
