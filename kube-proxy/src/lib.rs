@@ -277,17 +277,6 @@ async fn plan_in_background<T: Send + 'static>(plan: impl FnOnce() -> T + Send +
     }
 }
 
-/// An error with its causes, on one line.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
-}
-
 /// Prints one line for each firewall chain that drops the traffic of `pods`.
 pub async fn check_firewalls(pods: &[ipnet::IpNet]) -> std::io::Result<()> {
     use std::io::Write;

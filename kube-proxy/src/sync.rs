@@ -156,7 +156,7 @@ impl ServiceRuleSyncer {
             self.status.set(done.is_ok());
             match &done {
                 Ok(()) => plan_log.succeeded(),
-                Err(error) => plan_log.failed(&crate::error_chain(error)),
+                Err(error) => plan_log.failed(&daemon::error_chain(error)),
             }
             let wait = async {
                 match &done {

@@ -182,7 +182,9 @@ impl PeerClients {
             Some(transport) => transport.clone(),
             None => {
                 let found = (self.factory)(address);
-                let transport = found.map_err(|e| tonic::Status::unavailable(format!("channel to {address}: {e}")))?;
+                let transport = found.map_err(|error| {
+                    tonic::Status::unavailable(format!("channel to {address}: {}", daemon::error_chain(&*error)))
+                })?;
                 transports.insert(address.to_owned(), transport.clone());
                 transport
             }

@@ -219,7 +219,7 @@ impl VipAnnouncer {
         let mut candidates = self.candidates().await;
         if let Err(error) = self.check_links(&mut candidates).await {
             tracing::debug!(
-                error = crate::error_chain(&error),
+                error = daemon::error_chain(&error),
                 "cannot read the state of the node's links"
             );
         }
@@ -304,7 +304,7 @@ impl VipAnnouncer {
             .decide(&self.node, node_count, &self.last_candidates, &unreachable)
             - &held;
         if let Some(link) = self.link.as_ref().filter(|_| !vacant.is_empty()) {
-            let ports = self.ports(&vacant).await.map_err(|error| crate::error_chain(&error))?;
+            let ports = self.ports(&vacant).await.map_err(|error| daemon::error_chain(&error))?;
             let owners = link.owners(&ports).await;
             for address in vacant {
                 if owners.contains_key(&address) {
@@ -426,7 +426,7 @@ impl VipAnnouncer {
         let fresh: BTreeSet<IpAddr> = fresh.collect();
         match &self.link {
             Some(link) if !fresh.is_empty() => {
-                let ports = self.ports(&fresh).await.map_err(|error| crate::error_chain(&error))?;
+                let ports = self.ports(&fresh).await.map_err(|error| daemon::error_chain(&error))?;
                 let mut owners = link.owners(&ports).await;
                 if !owners.is_empty() {
                     // The answer may be from a node that took the address after `seen` was listed. Creating the Lease
@@ -641,7 +641,7 @@ impl VipAnnouncer {
             Ok(Err(error)) if error.is_conflict() || error.is_already_exists() || error.is_not_found() => Ok(false),
             Ok(Err(error)) => Err(format!(
                 "cannot write Lease {NAMESPACE}/{name}: {}",
-                crate::error_chain(&error)
+                daemon::error_chain(&error)
             )),
             Err(_) => Err(format!("cannot write Lease {NAMESPACE}/{name}: timed out")),
         }
@@ -702,7 +702,7 @@ impl VipAnnouncer {
         let Some(link) = &self.link else { return Ok(()) };
         let ports = match self.ports(&addresses).await {
             Ok(ports) => ports,
-            Err(error) => return Err(crate::error_chain(&error)),
+            Err(error) => return Err(daemon::error_chain(&error)),
         };
         for fresh in link.hold(&ports) {
             self.held.insert(fresh, 0);
@@ -764,7 +764,7 @@ fn link_local_address(device: u32, links: &[network::ConnectedNetwork]) -> Optio
 async fn with_timeout<T>(what: &str, call: impl Future<Output = client::Result<T>>) -> Result<T, String> {
     match timeout(REQUEST_TIMEOUT, call).await {
         Ok(Ok(done)) => Ok(done),
-        Ok(Err(error)) => Err(format!("cannot {what} in {NAMESPACE}: {}", crate::error_chain(&error))),
+        Ok(Err(error)) => Err(format!("cannot {what} in {NAMESPACE}: {}", daemon::error_chain(&error))),
         Err(_) => Err(format!("cannot {what} in {NAMESPACE}: timed out")),
     }
 }

@@ -43,7 +43,7 @@ impl BootRules {
             && let Err(error) = run_nft(text).await
         {
             tracing::debug!(
-                error = crate::error_chain(&error),
+                error = daemon::error_chain(&error),
                 "keeping the network policy rules of the previous run"
             );
         }

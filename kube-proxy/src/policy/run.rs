@@ -42,7 +42,7 @@ pub async fn run(
         match run_nft(&super::remove(&supported_families())).await {
             Ok(()) => tracing::info!("nodeNetwork.networkPolicy is false: kube-proxy does not enforce NetworkPolicy"),
             Err(error) => tracing::warn!(
-                error = crate::error_chain(&error),
+                error = daemon::error_chain(&error),
                 "cannot remove the network policy rules"
             ),
         }
@@ -112,7 +112,7 @@ pub async fn run(
         drop(attempt);
         match &done {
             Ok(()) => plan_log.succeeded(),
-            Err(error) => plan_log.failed(&crate::error_chain(error)),
+            Err(error) => plan_log.failed(&daemon::error_chain(error)),
         }
         if done.is_ok() && current.is_none() {
             loaded.record_handles();

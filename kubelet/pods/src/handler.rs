@@ -156,9 +156,10 @@ impl ProbeTarget {
             connect(&host, port, timeout)
                 .await
                 .map_err(|why| failed(format!("error: failed to connect service at \"{address}\": {why}")))?;
-            let channel = endpoint.connect().await.map_err(failed)?;
+            let broken = |error: tonic::transport::Error| failed(daemon::error_chain(&error));
+            let channel = endpoint.connect().await.map_err(broken)?;
             let mut grpc = tonic::client::Grpc::new(channel);
-            grpc.ready().await.map_err(failed)?;
+            grpc.ready().await.map_err(broken)?;
             let codec = tonic_prost::ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
             let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
             grpc.unary(tonic::Request::new(HealthCheckRequest { service }), path, codec)

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::StreamDeps;
-use super::{QUEUE_SIZE, first_message, format_error_chain, replay, running_container, runtime_error_status, spawn};
+use super::{QUEUE_SIZE, first_message, replay, running_container, runtime_error_status, spawn};
 use kubelet_pods::PodWorkers;
 
 type Replies = BoxStream<'static, Result<node::ExecOutput, Status>>;
@@ -111,7 +111,7 @@ async fn stream(
     input: Streaming<ExecInput>,
 ) -> Result<Replies, Status> {
     let connection = connect_spdy(url, remote::SPDY_PROTOCOLS[0]).await;
-    let connection = connection.map_err(|error| Status::internal(format_error_chain(&error)))?;
+    let connection = connection.map_err(|error| Status::internal(daemon::error_chain(&error)))?;
     let called = remote::call(connection, options)
         .await
         .map_err(|error| Status::internal(error.to_string()))?;

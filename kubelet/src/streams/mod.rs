@@ -73,16 +73,6 @@ fn runtime_error_status(error: CriError) -> Status {
     Status::internal(error.to_string())
 }
 
-fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(next) = cause {
-        text = format!("{text}: {next}");
-        cause = next.source();
-    }
-    text
-}
-
 /// Spawns a task that is cancelled at shutdown.
 fn spawn(containers: &StreamDeps, task: impl Future<Output = ()> + Send + 'static) {
     let stop = containers.stop.clone();

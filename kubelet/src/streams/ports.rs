@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::StreamDeps;
-use super::{QUEUE_SIZE, first_message, format_error_chain, observe_pod, runtime_error_status, spawn};
+use super::{QUEUE_SIZE, first_message, observe_pod, runtime_error_status, spawn};
 
 /// Forwards one connection to a pod's port.
 ///
@@ -52,7 +52,7 @@ pub async fn port_forward(
         .await
         .map_err(runtime_error_status)?;
     let connection = connect_spdy(&url, streams::SPDY_PROTOCOLS[0]).await;
-    let connection = connection.map_err(|error| Status::internal(format_error_chain(&error)))?;
+    let connection = connection.map_err(|error| Status::internal(daemon::error_chain(&error)))?;
     let connected = streams::call(connection, port)
         .await
         .map_err(|error| Status::internal(error.to_string()))?;

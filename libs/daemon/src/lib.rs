@@ -8,6 +8,7 @@
 pub mod address;
 pub mod backoff;
 pub mod cli;
+mod error_chain;
 pub mod failure_log;
 pub mod feature_gates;
 pub mod file_watch;
@@ -27,5 +28,6 @@ pub mod watchdog;
 mod weak_list;
 pub mod zpages;
 
+pub use error_chain::error_chain;
 pub use shutdown::Shutdown;
 pub use tasks::spawn;

@@ -61,7 +61,9 @@ impl PluginClient {
             ));
         }
         let endpoint = Endpoint::from_shared(format!("unix://{}", path.display()));
-        let endpoint = endpoint.map_err(|error| Status::invalid_argument(format!("{}: {error}", path.display())))?;
+        let endpoint = endpoint.map_err(|error| {
+            Status::invalid_argument(format!("{}: {}", path.display(), daemon::error_chain(&error)))
+        })?;
         Ok(Self(endpoint.connect_lazy()))
     }
 
@@ -82,7 +84,7 @@ impl PluginClient {
         let mut grpc = Grpc::new(self.0.clone());
         let result = async {
             let ready = grpc.ready().await;
-            ready.map_err(|error| Status::unavailable(format!("{error}")))?;
+            ready.map_err(|error| Status::unavailable(daemon::error_chain(&error)))?;
             let codec = ProstCodec::<I, O>::default();
             grpc.unary(Request::new(request), PathAndQuery::from_static(call), codec)
                 .await
@@ -104,7 +106,7 @@ impl PluginClient {
     {
         let mut grpc = Grpc::new(self.0.clone());
         let ready = grpc.ready().await;
-        ready.map_err(|error| Status::unavailable(format!("{error}")))?;
+        ready.map_err(|error| Status::unavailable(daemon::error_chain(&error)))?;
         let codec = ProstCodec::<I, O>::default();
         let answers = grpc.server_streaming(Request::new(request), PathAndQuery::from_static(call), codec);
         Ok(answers.await?.into_inner())

@@ -79,7 +79,7 @@ async fn subscribe(runtime: &CriClient) -> Result<tonic::Streaming<Envelope>, to
     let mut grpc = tonic::client::Grpc::new(runtime.channel());
     grpc.ready()
         .await
-        .map_err(|error| tonic::Status::unavailable(error.to_string()))?;
+        .map_err(|error| tonic::Status::unavailable(daemon::error_chain(&error)))?;
     let request = SubscribeRequest {
         filters: FILTERS.iter().map(|filter| (*filter).to_owned()).collect(),
     };

@@ -177,7 +177,7 @@ impl CriClient {
         let mut grpc = tonic::client::Grpc::new(self.channel());
         let call = async {
             let ready = grpc.ready().await;
-            ready.map_err(|error| Status::new(Code::Unavailable, error.to_string()))?;
+            ready.map_err(|error| Status::new(Code::Unavailable, daemon::error_chain(&error)))?;
             let codec = tonic_prost::ProstCodec::<I, O>::default();
             grpc.unary(request, PathAndQuery::from_static(method), codec).await
         };
