@@ -410,11 +410,8 @@ fn slim(pod: &Pod) -> ObjectMeta {
 /// Names of the PVCs that a pod uses, including those of its ephemeral volumes.
 fn claims_of(pod: &Pod, spec: &PodSpec) -> impl Iterator<Item = (ObjectKey, bool)> {
     spec.volumes.iter().flatten().filter_map(|volume| {
-        let (name, is_ephemeral) = match (&volume.persistent_volume_claim, &volume.ephemeral) {
-            (Some(claim), _) => (claim.claim_name.clone(), false),
-            (None, Some(_)) => (format!("{}-{}", pod.name(), volume.name), true),
-            (None, None) => return None,
-        };
+        let name = api::pod_volumes::claim_name(pod.name(), volume)?;
+        let is_ephemeral = volume.persistent_volume_claim.is_none();
         Some((ObjectKey::new(pod.namespace(), name), is_ephemeral))
     })
 }

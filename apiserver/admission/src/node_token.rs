@@ -1,6 +1,7 @@
 //! A kubelet may request tokens only for the pods on its node and the audiences that they use. Source:
 //! `plugin/pkg/admission/noderestriction`.
 
+use api::pod_volumes::ephemeral_claim_name;
 use api::{Error, GroupResource};
 use registry::admission::AdmissionRequest;
 use serde_json::Value;
@@ -115,7 +116,7 @@ async fn wanted_by_driver(
     volume: &Value,
     audience: &str,
 ) -> Result<Result<bool, String>, Error> {
-    let generated = format!("{}-{}", text(pod, "/metadata/name"), text(volume, "/name"));
+    let generated = ephemeral_claim_name(text(pod, "/metadata/name"), text(volume, "/name"));
     let claim = match volume.get("ephemeral") {
         Some(_) => &generated,
         None => text(volume, "/persistentVolumeClaim/claimName"),

@@ -5,6 +5,7 @@ use api::core::v1::{
     ImageVolumeSource, NFSVolumeSource, PersistentVolume, Pod, ProjectedVolumeSource, SecretVolumeSource, Volume,
 };
 use api::features::Feature;
+use api::pod_volumes::ephemeral_claim_name;
 use std::path::Path;
 
 pub(super) const MOUNT_OPTIONS_ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
@@ -74,7 +75,7 @@ impl<'a> PodVolumeSource<'a> {
             Volume { ephemeral: Some(_), .. } => {
                 let pod = pod.metadata.name.as_deref().unwrap_or_default();
                 Self::Claim {
-                    name: format!("{pod}-{}", volume.name),
+                    name: ephemeral_claim_name(pod, &volume.name),
                     read_only: false,
                 }
             }

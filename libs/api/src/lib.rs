@@ -17,6 +17,7 @@ pub mod labels;
 pub mod messages;
 pub mod names;
 mod object;
+pub mod pod_volumes;
 pub mod quota;
 pub mod requests;
 pub mod resources;

@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use api::At;
+use api::pod_volumes::ephemeral_claim_name;
 use keelson_api::names::LOCAL_PROVISIONER;
 use serde_json::Value;
 use types::field::{list, text};
@@ -244,7 +245,7 @@ fn references(namespace: &str, name: &str, pod: &Value) -> BTreeSet<ReferencedOb
         add("configmaps", text(volume, "/configMap/name"));
         add(CLAIMS, text(volume, "/persistentVolumeClaim/claimName"));
         if volume.get("ephemeral").is_some() {
-            add(CLAIMS, &format!("{name}-{}", text(volume, "/name")));
+            add(CLAIMS, &ephemeral_claim_name(name, text(volume, "/name")));
         }
         for pointer in [
             "/csi/nodePublishSecretRef/name",

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use api::names;
+use api::pod_volumes::ephemeral_claim_name;
 use serde_json::Value;
 use types::field::{ErrorList, FieldCursor, text};
 
@@ -68,7 +69,7 @@ pub(crate) fn volumes<'a>(
     let own_claims: HashSet<String> = all
         .iter()
         .filter(|v| !owner.name.is_empty() && v.get("ephemeral").is_some())
-        .map(|v| format!("{}-{}", owner.name, text(v, "/name")))
+        .map(|v| ephemeral_claim_name(owner.name, text(v, "/name")))
         .collect();
     let mut sources = BTreeMap::new();
     for (volume, value) in list.items().zip(all) {
@@ -170,7 +171,7 @@ fn ephemeral(volume: &FieldCursor<'_>, source: &FieldCursor<'_>, owner: PodSpecO
     if owner.name.is_empty() || name.is_empty() {
         return;
     }
-    let claim = format!("{}-{}", owner.name, name.str());
+    let claim = ephemeral_claim_name(owner.name, name.str());
     for detail in names::dns1123_subdomain(&claim) {
         name.invalid(errors, format!("PVC name {claim:?}: {detail}"));
     }

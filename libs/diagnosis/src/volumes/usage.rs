@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::Object;
 use api::core::v1::Node;
+use api::pod_volumes::ephemeral_claim_name;
 use futures_util::{StreamExt, stream};
 use serde::Deserialize;
 
@@ -133,7 +134,7 @@ async fn nodes_of_claims(
         for volume in spec.volumes {
             let name = match volume.persistent_volume_claim {
                 Some(source) => source.claim_name,
-                None if volume.ephemeral.is_some() => format!("{}-{}", metadata.name, volume.name),
+                None if volume.ephemeral.is_some() => ephemeral_claim_name(&metadata.name, &volume.name),
                 None => continue,
             };
             let namespace = metadata.namespace.clone();
