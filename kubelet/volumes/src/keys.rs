@@ -1,6 +1,7 @@
 //! Private keys for pod certificates, and the PKCS#10 requests that prove their possession.
 
 use base64::Engine as _;
+use config_files::pem::wrap_pkcs8;
 use p521::ecdsa::signature::RandomizedSigner as _;
 use p521::ecdsa::{Signature, SigningKey, VerifyingKey};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
@@ -47,8 +48,9 @@ pub(super) fn generate(key_type: &str) -> anyhow::Result<GeneratedKey> {
 fn generate_ed25519() -> anyhow::Result<KeyPair> {
     let mut seed = [0; 32];
     OsRng.fill_bytes(&mut seed);
-    let pkcs8 = pkcs8(
-        &[OID_ED25519],
+    let pkcs8 = wrap_pkcs8(
+        OID_ED25519,
+        None,
         &yasna::construct_der(|writer| writer.write_bytes(&seed)),
     );
     Ok(KeyPair::try_from(pkcs8)?)
@@ -61,7 +63,7 @@ fn generate_rsa(bits: usize) -> anyhow::Result<KeyPair> {
     Ok(KeyPair::try_from(der.as_bytes())?)
 }
 
-/// Neither ring nor rcgen supports this curve, so the structures of RFC 2986, 5208 and 5915 are written here.
+/// Neither ring nor rcgen supports this curve, so the structures of RFC 2986 and 5915 are written here.
 fn generate_p521() -> GeneratedKey {
     let key = SigningKey::random(&mut OsRng);
     let point = VerifyingKey::from(&key).to_encoded_point(false);
@@ -90,17 +92,9 @@ fn generate_p521() -> GeneratedKey {
     });
 
     GeneratedKey {
-        private: pem("PRIVATE KEY", &pkcs8(&curve, &sec1)),
+        private: pem("PRIVATE KEY", &wrap_pkcs8(OID_EC_PUBLIC_KEY, Some(OID_P521), &sec1)),
         request,
     }
-}
-
-fn pkcs8(algorithm: &[&[u64]], key: &[u8]) -> Vec<u8> {
-    sequence(|fields| {
-        fields.next().write_u8(0);
-        write_algorithm(fields.next(), algorithm);
-        fields.next().write_bytes(key);
-    })
 }
 
 fn sequence(fields: impl FnOnce(&mut yasna::DERWriterSeq<'_>)) -> Vec<u8> {

@@ -93,11 +93,15 @@ pub fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// The key as PKCS #8 DER, which is the only format that ring and rcgen read for every algorithm. kubeadm and OpenSSL
 /// write PKCS #1 and SEC 1. A SEC 1 key is taken to be on the curve P-256, so its reader refuses any other.
 pub fn to_pkcs8(key: &PrivateKeyDer<'_>) -> Vec<u8> {
-    let (algorithm, curve) = match key {
-        PrivateKeyDer::Pkcs1(_) => (RSA_ENCRYPTION, None),
-        PrivateKeyDer::Sec1(_) => (EC_PUBLIC_KEY, Some(P256)),
-        _ => return key.secret_der().to_vec(),
-    };
+    match key {
+        PrivateKeyDer::Pkcs1(_) => wrap_pkcs8(RSA_ENCRYPTION, None, key.secret_der()),
+        PrivateKeyDer::Sec1(_) => wrap_pkcs8(EC_PUBLIC_KEY, Some(P256), key.secret_der()),
+        _ => key.secret_der().to_vec(),
+    }
+}
+
+/// Wraps a key in version 1 of PKCS #8. `algorithm` and `curve` are object identifiers.
+pub fn wrap_pkcs8(algorithm: &[u64], curve: Option<&[u64]>, key: &[u8]) -> Vec<u8> {
     yasna::construct_der(|writer| {
         writer.write_sequence(|fields| {
             fields.next().write_u8(0);
@@ -105,10 +109,12 @@ pub fn to_pkcs8(key: &PrivateKeyDer<'_>) -> Vec<u8> {
                 identifier.next().write_oid(&ObjectIdentifier::from_slice(algorithm));
                 match curve {
                     Some(curve) => identifier.next().write_oid(&ObjectIdentifier::from_slice(curve)),
-                    None => identifier.next().write_null(),
+                    // RFC 8017 requires a null parameter for RSA, and RFC 8410 forbids one for Ed25519.
+                    None if algorithm == RSA_ENCRYPTION => identifier.next().write_null(),
+                    None => {}
                 }
             });
-            fields.next().write_bytes(key.secret_der());
+            fields.next().write_bytes(key);
         });
     })
 }
