@@ -2,6 +2,8 @@
 
 use api::codec::wire::{put_bytes, varint};
 
+use crate::wire::read_field;
+
 /// A field number and the field's encoded bytes.
 pub type RawField<'a> = (u32, &'a [u8]);
 
@@ -29,29 +31,13 @@ pub fn fields(message: &[u8]) -> impl Iterator<Item = Option<RawField<'_>>> {
         if rest.is_empty() {
             return None;
         }
-        let field = read_field(&mut rest);
+        let start = rest;
+        let field = read_field(&mut rest).map(|(tag, _)| (tag, &start[..start.len() - rest.len()]));
         if field.is_none() {
             rest = &[];
         }
         Some(field)
     })
-}
-
-fn read_field<'a>(rest: &mut &'a [u8]) -> Option<RawField<'a>> {
-    let all = *rest;
-    let key = varint(rest)?;
-    let length = match key & 7 {
-        0 => {
-            varint(rest)?;
-            0
-        }
-        1 => 8,
-        2 => usize::try_from(varint(rest)?).ok()?,
-        5 => 4,
-        _ => return None,
-    };
-    *rest = rest.get(length..)?;
-    Some((u32::try_from(key >> 3).ok()?, &all[..all.len() - rest.len()]))
 }
 
 /// The payload of a length-delimited field.

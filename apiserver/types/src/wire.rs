@@ -25,22 +25,30 @@ impl<'a> Iterator for WireFields<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let key = varint(&mut self.0)?;
-            let tag = u32::try_from(key >> 3).ok()?;
-            match key & 7 {
-                0 => return Some((tag, WireValue::Number(varint(&mut self.0)?))),
-                1 => self.0 = self.0.get(8..)?,
-                2 => {
-                    let length = usize::try_from(varint(&mut self.0)?).ok()?;
-                    let bytes = self.0.get(..length)?;
-                    self.0 = &self.0[length..];
-                    return Some((tag, WireValue::Bytes(bytes)));
-                }
-                5 => self.0 = self.0.get(4..)?,
-                _ => return None,
+            if let (tag, Some(value)) = read_field(&mut self.0)? {
+                return Some((tag, value));
             }
         }
     }
+}
+
+/// Consumes one field. Fixed-width fields yield no value. `None` at the end or for malformed input.
+#[inline]
+pub(crate) fn read_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Option<WireValue<'a>>)> {
+    let key = varint(rest)?;
+    let tag = u32::try_from(key >> 3).ok()?;
+    let (length, value) = match key & 7 {
+        0 => (0, Some(WireValue::Number(varint(rest)?))),
+        1 => (8, None),
+        2 => {
+            let length = usize::try_from(varint(rest)?).ok()?;
+            (length, Some(WireValue::Bytes(rest.get(..length)?)))
+        }
+        5 => (4, None),
+        _ => return None,
+    };
+    *rest = rest.get(length..)?;
+    Some((tag, value))
 }
 
 /// The bytes of a field. If it repeats, the last one wins, as in protobuf.
