@@ -1,6 +1,5 @@
 //! Computes a node's rule set from Services and EndpointSlices.
 
-use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 
 use api::Object as _;
@@ -85,7 +84,6 @@ struct ServicePlan<'a> {
     policies: TrafficPolicies,
     affinity: Option<u32>,
     slices: SliceIndex<'a>,
-    has_conflict: Cell<bool>,
 }
 
 /// How a frontend is reached, which decides policy and masquerading.
@@ -113,7 +111,6 @@ impl<'a> ServicePlan<'a> {
             proxied,
             node,
             affinity,
-            has_conflict: Cell::new(false),
         }
     }
 
@@ -143,20 +140,19 @@ impl<'a> ServicePlan<'a> {
                     port: number,
                 };
                 for ip in cluster_ips.iter().filter(of_family) {
-                    self.add_frontend(frontend(ip), FrontendKind::Cluster, &selection, rules);
+                    self.add_frontend(frontend(ip), FrontendKind::Cluster, &selection, rules, &mut summary);
                 }
                 for ip in self.proxied.external_ips.iter().filter(of_family) {
-                    self.add_frontend(frontend(ip), FrontendKind::External, &selection, rules);
+                    self.add_frontend(frontend(ip), FrontendKind::External, &selection, rules, &mut summary);
                 }
                 for ip in self.proxied.load_balancer_ips.iter().filter(of_family) {
-                    if self.add_frontend(frontend(ip), FrontendKind::External, &selection, rules) {
+                    if self.add_frontend(frontend(ip), FrontendKind::External, &selection, rules, &mut summary) {
                         self.restrict_sources(frontend(ip), rules);
                     }
                 }
-                self.add_node_port(port, protocol, ipv6, &selection, rules);
+                self.add_node_port(port, protocol, ipv6, &selection, rules, &mut summary);
             }
         }
-        summary.has_conflict = self.has_conflict.get();
         // The ports of a Service usually have the same endpoints.
         summary.hairpin.sort_unstable();
         summary.hairpin.dedup();
@@ -170,6 +166,7 @@ impl<'a> ServicePlan<'a> {
         ipv6: bool,
         selection: &EndpointSelection,
         rules: &mut ServiceRuleSet,
+        summary: &mut ServiceSummary,
     ) {
         let Some(number) = port.node_port.and_then(port_number) else {
             return;
@@ -184,6 +181,7 @@ impl<'a> ServicePlan<'a> {
                 FrontendKind::External,
                 selection,
                 rules,
+                summary,
             );
         }
     }
@@ -195,6 +193,7 @@ impl<'a> ServicePlan<'a> {
         reach: FrontendKind,
         selection: &EndpointSelection,
         rules: &mut ServiceRuleSet,
+        summary: &mut ServiceSummary,
     ) -> bool {
         // Cluster IPs are exempt, because a node can report any address as its own.
         let is_reserved = self.node.reserved.contains(frontend) || self.node.own_vips.contains(&frontend.ip);
@@ -203,7 +202,7 @@ impl<'a> ServicePlan<'a> {
             return false;
         }
         if rules.services.contains_key(&frontend) || rules.refused.contains_key(&frontend) {
-            self.has_conflict.set(true);
+            summary.has_conflict = true;
             return false;
         }
         if frontend.protocol == PortProtocol::Udp {
