@@ -12,6 +12,7 @@
 
 pub mod backup;
 mod batcher;
+mod clean_marker;
 mod codec;
 pub mod database;
 pub mod disk;

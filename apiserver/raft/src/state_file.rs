@@ -18,6 +18,7 @@ use store::state::HistoryRecord;
 use store::vault::Vault;
 use store::{EntryChange, Revision, StoreEntry};
 
+use super::clean_marker::{CleanMarker, RecordDigest};
 use super::codec::{self, MalformedRecord};
 use super::database::{DatabaseTable, RecordChange, StateDatabase};
 use super::disk::Disk;
@@ -54,25 +55,6 @@ pub(super) struct RestoredState {
     pub(super) entries: Vec<Arc<StoreEntry>>,
     pub(super) compacted: Revision,
     pub(super) history: Vec<HistoryRecord>,
-}
-
-/// Record count and order-independent sum of fingerprints.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct RecordDigest {
-    count: u64,
-    sum: u64,
-}
-
-impl RecordDigest {
-    fn add(&mut self, fingerprint: u64) {
-        self.count += 1;
-        self.sum = self.sum.wrapping_add(fingerprint);
-    }
-
-    fn remove(&mut self, fingerprint: u64) {
-        self.count -= 1;
-        self.sum = self.sum.wrapping_sub(fingerprint);
-    }
 }
 
 fn fingerprint(key: &[u8], value: &[u8]) -> u64 {
@@ -381,56 +363,6 @@ fn decode_head(record: Bytes) -> Result<(RecordDigest, AppliedPosition), Malform
     ))
 }
 
-/// The contents of the file `clean`.
-#[derive(Debug, PartialEq, Eq)]
-struct CleanMarker {
-    objects: RecordDigest,
-    history: RecordDigest,
-    compacted: Revision,
-    /// Earlier versions write none, and ignore them.
-    split_keys: Vec<Bytes>,
-}
-
-impl CleanMarker {
-    fn encode(&self) -> Vec<u8> {
-        let Self { objects, history, .. } = self;
-        let mut out = Vec::new();
-        for number in [objects.count, objects.sum, history.count, history.sum, self.compacted] {
-            codec::put_number(&mut out, number);
-        }
-        for key in &self.split_keys {
-            codec::put_bytes(&mut out, key);
-        }
-        let crc = crc32c::crc32c(&out);
-        out.extend_from_slice(&crc.to_le_bytes());
-        out
-    }
-
-    fn decode(file: &[u8]) -> Result<Self, MalformedRecord> {
-        let (content, crc) = file.split_last_chunk::<4>().ok_or(MalformedRecord)?;
-        if crc32c::crc32c(content).to_le_bytes() != *crc {
-            return Err(MalformedRecord);
-        }
-        let mut input = Bytes::copy_from_slice(content);
-        let mut digest = || {
-            Ok(RecordDigest {
-                count: codec::number(&mut input)?,
-                sum: codec::number(&mut input)?,
-            })
-        };
-        let mut marker = Self {
-            objects: digest()?,
-            history: digest()?,
-            compacted: codec::number(&mut input)?,
-            split_keys: Vec::new(),
-        };
-        while !input.is_empty() {
-            marker.split_keys.push(codec::bytes(&mut input)?);
-        }
-        Ok(marker)
-    }
-}
-
 /// Encodes a history record: revision, key and previous value. The new value is found in a later change or in the
 /// objects.
 fn encode_history_record(past: &HistoryRecord) -> Vec<u8> {
@@ -561,22 +493,6 @@ mod tests {
         file.store(vec![(b"3000".to_vec(), None)]).unwrap();
         file.close(split_keys(&entries), 0, std::iter::empty()).unwrap();
         assert!(open().1.is_none(), "the second range has lost an object");
-    }
-
-    #[test]
-    fn split_keys_follow_the_marker_of_earlier_versions() {
-        let content = [1, 2, 3, 4, 5];
-        let released = [&content[..], &crc32c::crc32c(&content).to_le_bytes()].concat();
-        let mut marker = CleanMarker {
-            objects: RecordDigest { count: 1, sum: 2 },
-            history: RecordDigest { count: 3, sum: 4 },
-            compacted: 5,
-            split_keys: Vec::new(),
-        };
-        assert_eq!(CleanMarker::decode(&released).as_ref(), Ok(&marker));
-        marker.split_keys = vec!["a".into(), "b".into()];
-        assert!(marker.encode().starts_with(&content));
-        assert_eq!(CleanMarker::decode(&marker.encode()), Ok(marker));
     }
 
     #[test]
