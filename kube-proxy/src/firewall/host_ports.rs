@@ -39,19 +39,50 @@ impl PortmapInvocation {
     /// Whether the plugin writes DNAT rules of this family for the pod.
     fn has_ports_in(&self, family: NftFamily) -> bool {
         let is_of_family = |ip: IpAddr| ip.is_ipv4() == (family == NftFamily::V4);
-        let addresses = self.configuration["prevResult"]["ips"].as_array();
-        let has_address = addresses.into_iter().flatten().any(|entry| {
-            let address = entry["address"].as_str().and_then(|text| text.parse::<IpNet>().ok());
+        let Ok(input) = PortmapInput::deserialize(&self.configuration) else {
+            return false;
+        };
+        let has_address = input.prev_result.ips.iter().flatten().any(|entry| {
+            let address = entry.address.as_deref().and_then(|text| text.parse::<IpNet>().ok());
             address.is_some_and(|address| is_of_family(address.addr()))
         });
-        let ports = self.configuration["runtimeConfig"]["portMappings"].as_array();
-        let has_port = ports.into_iter().flatten().any(|port| {
-            // containerd spells it `HostIP`.
-            let host = port["hostIP"].as_str().or_else(|| port["HostIP"].as_str());
+        let has_port = input.runtime_config.port_mappings.iter().any(|port| {
+            let host = port.host_ip.as_deref();
             host.and_then(|text| text.parse().ok()).is_none_or(is_of_family)
         });
         has_address && has_port
     }
+}
+
+/// The addresses in the plugin's input.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PortmapInput {
+    prev_result: PodAddresses,
+    runtime_config: RuntimeConfig,
+}
+
+#[derive(Deserialize)]
+struct PodAddresses {
+    ips: Option<Vec<PodAddress>>,
+}
+
+#[derive(Deserialize)]
+struct PodAddress {
+    address: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RuntimeConfig {
+    port_mappings: Vec<PortMapping>,
+}
+
+#[derive(Deserialize)]
+struct PortMapping {
+    /// containerd spells it `HostIP`.
+    #[serde(rename = "hostIP", alias = "HostIP")]
+    host_ip: Option<String>,
 }
 
 /// A file of libcni's cache. What the plugin gets back stays JSON, so that no field is lost.

@@ -1,7 +1,8 @@
 //! Selects the cgroup driver. The kubelet and the runtime must agree, or pods fail to start or run without limits, so
 //! the runtime's choice wins.
 
-use api::At;
+use std::collections::HashMap;
+
 use proto::cri;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -23,14 +24,39 @@ pub(super) fn from_runtime_config(linux: &cri::LinuxRuntimeConfiguration) -> Cgr
     }
 }
 
+#[derive(Deserialize)]
+struct CriConfig {
+    containerd: ContainerdConfig,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ContainerdConfig {
+    default_runtime_name: String,
+    /// Only the default runtime is decoded, because the others may have options of any shape.
+    runtimes: HashMap<String, Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RuntimeConfig {
+    runtime_type: String,
+    options: Option<RuncOptions>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RuncOptions {
+    systemd_cgroup: Option<bool>,
+}
+
 /// Reads runc's driver from the configuration in containerd's verbose status, if runc is the default runtime.
 pub(super) fn from_containerd_config(settings: &str) -> Option<CgroupDriver> {
-    let settings: Value = serde_json::from_str(settings).ok()?;
-    let containerd = settings.get("containerd")?;
-    let name = containerd.get("defaultRuntimeName")?.as_str()?;
-    let runtime = containerd.get("runtimes")?.get(name)?;
-    let is_runc = runtime.get("runtimeType")?.as_str()?.contains(".runc.");
-    let by_systemd = runtime.at("/options/SystemdCgroup").and_then(Value::as_bool);
+    let CriConfig { containerd } = serde_json::from_str(settings).ok()?;
+    let runtime = containerd.runtimes.get(&containerd.default_runtime_name)?;
+    let runtime = RuntimeConfig::deserialize(runtime).ok()?;
+    let is_runc = runtime.runtime_type.contains(".runc.");
+    let by_systemd = runtime.options.and_then(|options| options.systemd_cgroup);
     is_runc.then_some(match by_systemd {
         Some(true) => CgroupDriver::Systemd,
         _ => CgroupDriver::Cgroupfs,

@@ -14,7 +14,7 @@ use kubelet_base::runtime::pull_records::{RegistryCredentials, repository};
 use kubelet_volumes::tokens::TokenManager;
 use parking_lot::Mutex;
 use proto::cri;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -222,16 +222,30 @@ async fn identity(
     }))
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ProviderRequest<'a> {
+    api_version: &'a str,
+    image: String,
+    kind: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service_account_annotations: Option<&'a BTreeMap<String, String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service_account_token: Option<&'a str>,
+}
+
 async fn run(
     provider: &ProviderConfig,
     image: &str,
     identity: Option<&PodIdentity>,
 ) -> anyhow::Result<ProviderResponse> {
-    let mut request = serde_json::json!({"kind": "CredentialProviderRequest", "apiVersion": provider.api_version, "image": repository(image)});
-    if let Some(identity) = identity {
-        request["serviceAccountToken"] = identity.token.as_str().into();
-        request["serviceAccountAnnotations"] = serde_json::json!(identity.annotations);
-    }
+    let request = serde_json::to_string(&ProviderRequest {
+        api_version: &provider.api_version,
+        image: repository(image),
+        kind: "CredentialProviderRequest",
+        service_account_annotations: identity.map(|identity| &identity.annotations),
+        service_account_token: identity.map(|identity| identity.token.as_str()),
+    })?;
     let mut command = tokio::process::Command::new(&provider.program);
     command.args(provider.args.iter().flatten());
     command.envs(provider.env.iter().flatten().map(|it| (&it.name, &it.value)));
