@@ -298,6 +298,8 @@ pub fn http2_server<E>(executor: E, max_streams: u32, max_header_bytes: u32) -> 
         .max_pending_accept_reset_streams(max_streams as usize)
         .max_header_list_size(max_header_bytes)
         .initial_stream_window_size(1 << 20)
+        // Bounds the unread request bodies of a connection. Four stalled uploads fill it, and delay the other uploads
+        // of that connection. A window for every stream would let one connection pin a MiB for each of them.
         .initial_connection_window_size(4 << 20)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
