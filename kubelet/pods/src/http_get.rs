@@ -161,7 +161,10 @@ where
         .header("Connection", "close")
         .body(Empty::<bytes::Bytes>::new())
         .map_err(failed)?;
-    let response = sender.send_request(request).await.map_err(failed)?;
+    let response = sender
+        .send_request(request)
+        .await
+        .map_err(|error| failed(daemon::error_chain(&error)))?;
     let location = response.headers().get(http::header::LOCATION);
     let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
     let status = response.status().as_u16();
