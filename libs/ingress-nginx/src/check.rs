@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use crate::annotations::NginxAnnotations;
-use crate::convert::{annotations, list, paths, text};
+use crate::manifest::{ConfigMap, Header, Ingress, Secret, Service, read};
 use crate::settings::{self, CONFIG_MAP, ControllerSettings};
 use crate::support::{self, AnnotationSupport};
 use crate::{Fault, PREFIX, secret_grant_commands, streams};
@@ -29,25 +29,22 @@ pub type Finding = (Verdict, String);
 
 /// The data of a ConfigMap.
 pub fn data(map: &Value) -> BTreeMap<String, String> {
-    let entries = map["data"].as_object().into_iter().flatten();
-    entries
-        .map(|(key, value)| {
-            (
-                key.clone(),
-                value.as_str().map_or_else(|| value.to_string(), str::to_owned),
-            )
-        })
+    read::<ConfigMap>(map)
+        .data
+        .into_iter()
+        .map(|(key, value)| (key, value.as_str().map_or_else(|| value.to_string(), str::to_owned)))
         .collect()
 }
 
 /// For a ConfigMap of ingress-nginx or of the gateway, the name under which the gateway reads it.
 pub fn gateway_name(object: &Value) -> Option<&'static str> {
-    let name = text(&object["metadata"]["name"]);
+    let header: Header<'_> = read(object);
+    let name = header.metadata.name;
     let is_for = |protocol: &str| {
         name.ends_with(&format!("{protocol}-services")) || name.ends_with(&format!("nginx-{protocol}"))
     };
     match name {
-        _ if object["kind"] != "ConfigMap" => None,
+        _ if header.kind != "ConfigMap" => None,
         _ if is_for("tcp") => Some(streams::CONFIG_MAPS[0].0),
         _ if is_for("udp") => Some(streams::CONFIG_MAPS[1].0),
         CONFIG_MAP | "nginx-configuration" => Some(CONFIG_MAP),
@@ -57,7 +54,8 @@ pub fn gateway_name(object: &Value) -> Option<&'static str> {
 
 /// Whether the gateway reads this very ConfigMap.
 fn is_active(map: &Value) -> bool {
-    map["metadata"]["namespace"] == "kube-system" && gateway_name(map) == Some(text(&map["metadata"]["name"]))
+    let metadata = read::<Header<'_>>(map).metadata;
+    metadata.namespace == Some("kube-system") && gateway_name(map) == Some(metadata.name)
 }
 
 /// The gateway's settings among these objects, or else those that it will have once the controller's are copied.
@@ -143,27 +141,29 @@ fn add_support(
 
 /// An object's namespace, as `kubectl apply` would default it.
 pub fn namespace(object: &Value) -> &str {
-    object["metadata"]["namespace"].as_str().unwrap_or("default")
+    read::<Header<'_>>(object).metadata.namespace.unwrap_or("default")
 }
 
 /// The Secrets in an Ingress's `spec.tls`.
 pub fn tls_secrets(ingress: &Value) -> impl Iterator<Item = &str> {
-    list(&ingress["spec"]["tls"])
-        .iter()
-        .filter_map(|tls| tls["secretName"].as_str())
+    let all = read::<Ingress<'_>>(ingress).spec.tls;
+    all.into_iter().filter_map(|tls| tls.secret_name)
 }
 
 /// Finds an object in the namespace of an Ingress.
 pub fn find<'a>(objects: &'a [Value], ingress: &Value, kind: &str, name: &str) -> Option<&'a Value> {
+    let wanted = namespace(ingress);
     objects.iter().find(|object| {
-        object["kind"] == kind && object["metadata"]["name"] == name && namespace(object) == namespace(ingress)
+        let header: Header<'_> = read(object);
+        header.kind == kind && header.metadata.name == name && namespace(object) == wanted
     })
 }
 
 /// Checks an Ingress. `objects` are the Services and Secrets that are known.
 pub fn ingress(ingress: &Value, settings: &ControllerSettings, objects: &[Value]) -> Vec<Finding> {
-    let own = annotations(ingress);
-    let (parsed, faults) = settings.annotations(&own, text(&ingress["metadata"]["namespace"]));
+    let manifest: Ingress<'_> = read(ingress);
+    let own = manifest.annotations();
+    let (parsed, faults) = settings.annotations(&own, manifest.namespace());
     let mut findings = errors(&faults.invalid, &parsed);
     let mut reported = keys_with_errors(&faults.invalid, &parsed);
     let map = format!("the ConfigMap kube-system/{CONFIG_MAP}");
@@ -174,9 +174,9 @@ pub fn ingress(ingress: &Value, settings: &ControllerSettings, objects: &[Value]
             format!("custom-http-errors: expected default-backend, or default-backend-service in {map}"),
         ));
     }
-    let paths = paths(ingress);
-    for (_, path) in paths.iter().filter(|(_, path)| path["pathType"] != "Exact") {
-        let written = path["path"].as_str().unwrap_or("/");
+    let paths = manifest.paths();
+    for (_, path) in paths.iter().filter(|(_, path)| path.path_type != "Exact") {
+        let written = path.path();
         if parsed.has_regex_paths() {
             if crate::pattern::Pattern::new(&format!("(?i){written}")).is_err() {
                 let verdict = if parsed.restricts_access() {
@@ -191,7 +191,7 @@ pub fn ingress(ingress: &Value, settings: &ControllerSettings, objects: &[Value]
                 Verdict::Differs,
                 format!("the path {written:?} is matched literally unless this Ingress has use-regex"),
             ));
-        } else if path["pathType"] == "ImplementationSpecific" && !written.ends_with('/') && !settings.is_present {
+        } else if path.path_type == "ImplementationSpecific" && !written.ends_with('/') && !settings.is_present {
             findings.push((
                 Verdict::Differs,
                 format!("the path {written:?} matches only whole segments unless {map} exists"),
@@ -200,19 +200,22 @@ pub fn ingress(ingress: &Value, settings: &ControllerSettings, objects: &[Value]
     }
     let backends = paths
         .iter()
-        .map(|(_, path)| &path["backend"])
-        .chain([&ingress["spec"]["defaultBackend"]]);
-    for name in backends.filter_map(|backend| backend["service"]["name"].as_str()) {
+        .map(|(_, path)| &path.backend)
+        .chain(&manifest.spec.default_backend);
+    for name in backends.filter_map(|backend| backend.service.name) {
         let service = find(objects, ingress, "Service", name);
-        if service.is_some_and(|service| service["spec"]["type"] == "ExternalName") && !settings.allows_external_names {
+        if service.is_some_and(|service| read::<Service>(service).spec.r#type == "ExternalName")
+            && !settings.allows_external_names
+        {
             findings.push((
                 Verdict::Blocked,
                 format!("the Service {name} is of type ExternalName; set allow-external-name-services in {map}"),
             ));
         }
     }
-    let is_tls =
-        |name: &str| find(objects, ingress, "Secret", name).map(|secret| secret["type"] == "kubernetes.io/tls");
+    let is_tls = |name: &str| {
+        find(objects, ingress, "Secret", name).map(|secret| read::<Secret>(secret).r#type == "kubernetes.io/tls")
+    };
     let grant = |name: &str| {
         format!(
             "the gateways can read the Secret {name} only after {}",

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::annotations::{self, CanarySettings, NginxAnnotations, NginxBackendProtocol};
+use crate::manifest::{self, Ingress, IngressBackend, IngressPath};
+use crate::route::{BackendRef, RequestRedirect, RouteMatch, RouteRule, RouteSpec, Timeouts, UrlRewrite};
 use crate::settings::ControllerSettings;
 
 const API_VERSION: &str = "gateway.networking.k8s.io/v1";
@@ -17,65 +19,38 @@ pub struct ConvertedIngresses {
     pub left: Vec<String>,
 }
 
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-pub(crate) fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn texts(value: &Value) -> impl Iterator<Item = &str> {
-    list(value).iter().filter_map(Value::as_str)
-}
-
-pub fn annotations(object: &Value) -> BTreeMap<String, String> {
-    let all = object["metadata"]["annotations"].as_object().into_iter().flatten();
-    all.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
-        .collect()
-}
-
 /// A namespace, host and path, for which another Ingress may define a canary.
 type HostPath = (String, String, String);
 
 /// Converts the Ingresses. Each namespace gets a Gateway with this name.
 pub fn to_gateway_api(ingresses: &[Value], settings: &ControllerSettings, gateway: &str) -> ConvertedIngresses {
     let mut written = ConvertedIngresses::default();
-    let read: Vec<(&Value, NginxAnnotations)> = ingresses
+    let read: Vec<(Ingress<'_>, NginxAnnotations)> = ingresses
         .iter()
-        .map(|ingress| {
-            (
-                ingress,
-                settings
-                    .annotations(&annotations(ingress), text(&ingress["metadata"]["namespace"]))
-                    .0,
-            )
+        .map(|object| {
+            let ingress: Ingress<'_> = manifest::read(object);
+            let (parsed, _) = settings.annotations(&ingress.annotations(), ingress.namespace());
+            (ingress, parsed)
         })
         .collect();
-    let mut canaries: BTreeMap<HostPath, (&CanarySettings, Value)> = BTreeMap::new();
+    let mut canaries: BTreeMap<HostPath, (&CanarySettings, BackendRef)> = BTreeMap::new();
     for (ingress, nginx_annotations) in &read {
         let Some(canary) = &nginx_annotations.canary else {
             continue;
         };
-        for (host, path) in paths(ingress) {
-            if let Some(backend) = backend(&path["backend"]) {
-                let namespace = text(&ingress["metadata"]["namespace"]).to_owned();
-                canaries.insert(
-                    (namespace, host, path["path"].as_str().unwrap_or("/").to_owned()),
-                    (canary, backend),
-                );
+        for (host, path) in ingress.paths() {
+            if let Some(backend) = backend(&path.backend) {
+                let namespace = ingress.namespace().to_owned();
+                canaries.insert((namespace, host.to_owned(), path.path().to_owned()), (canary, backend));
             }
         }
     }
-    let mut namespaces: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
+    let mut namespaces: BTreeMap<&str, Vec<&Ingress<'_>>> = BTreeMap::new();
     for (ingress, nginx_annotations) in read
         .iter()
         .filter(|(_, nginx_annotations)| nginx_annotations.canary.is_none())
     {
-        namespaces
-            .entry(text(&ingress["metadata"]["namespace"]))
-            .or_default()
-            .push(ingress);
+        namespaces.entry(ingress.namespace()).or_default().push(ingress);
         let mut route = IngressConverter {
             ingress,
             nginx_annotations,
@@ -83,7 +58,7 @@ pub fn to_gateway_api(ingresses: &[Value], settings: &ControllerSettings, gatewa
             left: Vec::new(),
         };
         written.objects.extend(route.objects(gateway));
-        let name = text(&ingress["metadata"]["name"]);
+        let name = ingress.metadata.name;
         written
             .left
             .extend(route.left.into_iter().map(|what| format!("{name}: {what}")));
@@ -95,19 +70,12 @@ pub fn to_gateway_api(ingresses: &[Value], settings: &ControllerSettings, gatewa
     written
 }
 
-pub(crate) fn paths(ingress: &Value) -> Vec<(String, &Value)> {
-    let rules = list(&ingress["spec"]["rules"]).iter();
-    rules
-        .flat_map(|rule| {
-            let paths = list(&rule["http"]["paths"]).iter();
-            paths.map(|path| (text(&rule["host"]).to_owned(), path))
-        })
-        .collect()
-}
-
-fn backend(backend: &Value) -> Option<Value> {
-    let service = &backend["service"];
-    Some(json!({"name": service["name"].as_str()?, "port": service["port"]["number"].as_i64()?}))
+fn backend(backend: &IngressBackend<'_>) -> Option<BackendRef> {
+    Some(BackendRef {
+        name: backend.service.name?.to_owned(),
+        port: backend.service.port.number?,
+        weight: None,
+    })
 }
 
 /// The filter for a redirect to a fixed URL, or to `$request_uri` on a fixed host.
@@ -118,11 +86,15 @@ fn redirect_filter(url: &str, status: u16) -> Option<Value> {
     if !annotations::is_url(url) || rest.contains(['$', '?', '#', ':']) || (origin.is_some() && !path.is_empty()) {
         return None;
     }
-    let mut redirect = json!({"scheme": scheme, "hostname": host, "statusCode": status});
-    if origin.is_none() {
-        redirect["path"] =
-            json!({"type": "ReplaceFullPath", "replaceFullPath": if path.is_empty() { "/" } else { path }});
-    }
+    let path = if path.is_empty() { "/" } else { path };
+    let redirect = RequestRedirect {
+        scheme,
+        hostname: host,
+        status_code: status,
+        path: origin
+            .is_none()
+            .then(|| json!({"type": "ReplaceFullPath", "replaceFullPath": path})),
+    };
     Some(json!({"type": "RequestRedirect", "requestRedirect": redirect}))
 }
 
@@ -134,12 +106,12 @@ fn meta(namespace: &str, name: &str) -> Value {
 }
 
 /// The Gateway for a namespace: one HTTP listener, and an HTTPS listener for each host with a certificate.
-fn gateway_for_namespace(namespace: &str, ingresses: &[&Value], name: &str) -> Value {
+fn gateway_for_namespace(namespace: &str, ingresses: &[&Ingress<'_>], name: &str) -> Value {
     let mut listeners = vec![json!({"name": "http", "port": 80, "protocol": "HTTP"})];
     let mut secrets: BTreeMap<&str, &str> = BTreeMap::new();
-    for tls in ingresses.iter().flat_map(|ingress| list(&ingress["spec"]["tls"])) {
-        for host in texts(&tls["hosts"]) {
-            secrets.entry(host).or_insert(text(&tls["secretName"]));
+    for tls in ingresses.iter().flat_map(|ingress| &ingress.spec.tls) {
+        for host in tls.hosts.iter().flatten().copied() {
+            secrets.entry(host).or_insert(tls.secret_name.unwrap_or_default());
         }
     }
     for (host, secret) in secrets {
@@ -155,9 +127,9 @@ fn gateway_for_namespace(namespace: &str, ingresses: &[&Value], name: &str) -> V
 }
 
 struct IngressConverter<'a> {
-    ingress: &'a Value,
+    ingress: &'a Ingress<'a>,
     nginx_annotations: &'a NginxAnnotations,
-    canaries: &'a BTreeMap<HostPath, (&'a CanarySettings, Value)>,
+    canaries: &'a BTreeMap<HostPath, (&'a CanarySettings, BackendRef)>,
     left: Vec<String>,
 }
 
@@ -165,11 +137,12 @@ impl IngressConverter<'_> {
     /// An HTTPRoute for each host, plus an HTTPS redirect route for those with a certificate.
     fn objects(&mut self, gateway: &str) -> Vec<Value> {
         self.note_unconvertible();
-        let mut hosts: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
-        for (host, path) in paths(self.ingress) {
-            hosts.entry(host).or_default().push(path);
+        let mut hosts: BTreeMap<String, Vec<&IngressPath<'_>>> = BTreeMap::new();
+        for (host, path) in self.ingress.paths() {
+            hosts.entry(host.to_owned()).or_default().push(path);
         }
-        let (count, own) = (hosts.len(), text(&self.ingress["metadata"]["name"]).to_owned());
+        let count = hosts.len();
+        let own = self.ingress.metadata.name.to_owned();
         let mut objects = Vec::new();
         for (number, (host, paths)) in hosts.into_iter().enumerate() {
             let name = if count == 1 {
@@ -198,11 +171,12 @@ impl IngressConverter<'_> {
                 .filter(|host| !host.is_empty())
                 .collect();
             let route = |name: &str, parent: Value, rules: Vec<Value>| {
-                let mut spec = json!({"parentRefs": [parent], "rules": rules});
-                if !names.is_empty() {
-                    spec["hostnames"] = json!(names);
-                }
-                json!({"apiVersion": API_VERSION, "kind": "HTTPRoute", "metadata": meta(text(&self.ingress["metadata"]["namespace"]), name), "spec": spec})
+                let spec = RouteSpec {
+                    parent_refs: vec![parent],
+                    rules,
+                    hostnames: names.clone(),
+                };
+                json!({"apiVersion": API_VERSION, "kind": "HTTPRoute", "metadata": meta(self.ingress.namespace(), name), "spec": spec})
             };
             objects.push(route(&name, parent, rules));
             if is_safe {
@@ -272,7 +246,7 @@ impl IngressConverter<'_> {
                 "backend-protocol: set `appProtocol` on the service's port, and add a BackendTLSPolicy for TLS",
             ),
             is_set(
-                !self.ingress["spec"]["defaultBackend"].is_null(),
+                self.ingress.spec.default_backend.is_some(),
                 "defaultBackend: add a rule without matches",
             ),
         ];
@@ -284,12 +258,12 @@ impl IngressConverter<'_> {
     }
 
     fn has_tls(&self, host: &str) -> bool {
-        let mut tls = list(&self.ingress["spec"]["tls"]).iter();
-        tls.any(|tls| texts(&tls["hosts"]).any(|own| own == host))
+        let mut tls = self.ingress.spec.tls.iter();
+        tls.any(|tls| tls.hosts.contains(&Some(host)))
     }
 
-    fn rules(&mut self, host: &str, path: &Value) -> Vec<Value> {
-        let value = path["path"].as_str().unwrap_or("/");
+    fn rules(&mut self, host: &str, path: &IngressPath<'_>) -> Vec<Value> {
+        let value = path.path();
         let (matched, rewrite) = self.path(path, value);
         // Without a rule, the path would fall through to a broader one.
         let closed = vec![json!({"matches": [matched]})];
@@ -322,20 +296,17 @@ impl IngressConverter<'_> {
             ));
             return closed;
         }
-        let Some(main) = backend(&path["backend"]) else {
+        let Some(main) = backend(&path.backend) else {
             self.left
                 .push(format!("{value}: a route needs the service's port as a number"));
             return Vec::new();
         };
         let mut filters = Vec::new();
         if rewrite.is_some() || self.nginx_annotations.host.is_some() {
-            let mut change = json!({});
-            if let Some(rewrite) = rewrite {
-                change["path"] = rewrite;
-            }
-            if let Some(host) = &self.nginx_annotations.host {
-                change["hostname"] = json!(host);
-            }
+            let change = UrlRewrite {
+                path: rewrite,
+                hostname: self.nginx_annotations.host.as_deref(),
+            };
             filters.push(json!({"type": "URLRewrite", "urlRewrite": change}));
         }
         if let Some(cors) = &self.nginx_annotations.cors {
@@ -344,24 +315,26 @@ impl IngressConverter<'_> {
                 "exposeHeaders": cors.exposed, "allowCredentials": cors.with_credentials, "maxAge": cors.max_age,
             }}));
         }
-        let namespace = text(&self.ingress["metadata"]["namespace"]).to_owned();
+        let namespace = self.ingress.namespace().to_owned();
         let canary = self.canaries.get(&(namespace, host.to_owned(), value.to_owned()));
         let mut backends = vec![main];
         let mut rules = Vec::new();
-        let rule = |matched: Value, backends: Vec<Value>| {
-            let mut rule = json!({"matches": [matched], "backendRefs": backends});
-            if !filters.is_empty() {
-                rule["filters"] = json!(filters);
-            }
-            if let Some(seconds) = self.nginx_annotations.timeout {
-                rule["timeouts"] = json!({"backendRequest": format!("{seconds}s")});
-            }
-            rule
+        let rule = |matched: RouteMatch, backend_refs: Vec<BackendRef>| {
+            let timeouts = self.nginx_annotations.timeout.map(|seconds| Timeouts {
+                backend_request: format!("{seconds}s"),
+            });
+            let rule = RouteRule {
+                matches: vec![matched],
+                backend_refs,
+                filters: filters.clone(),
+                timeouts,
+            };
+            json!(rule)
         };
         if let Some((canary, new)) = canary {
-            let mut by_header = |name: &str, kind: &str, value: &str, backend: &Value| {
+            let mut by_header = |name: &str, kind: &str, value: &str, backend: &BackendRef| {
                 let mut matched = matched.clone();
-                matched["headers"] = json!([{"name": name, "type": kind, "value": value}]);
+                matched.headers = vec![json!({"name": name, "type": kind, "value": value})];
                 rules.push(rule(matched, vec![backend.clone()]));
             };
             let words = [("always", new), ("never", &backends[0])];
@@ -383,8 +356,8 @@ impl IngressConverter<'_> {
             }
             if canary.weight > 0 {
                 let mut new = new.clone();
-                new["weight"] = json!(canary.weight);
-                backends[0]["weight"] = json!(canary.total.saturating_sub(canary.weight));
+                new.weight = Some(canary.weight);
+                backends[0].weight = Some(canary.total.saturating_sub(canary.weight));
                 backends.push(new);
             }
         }
@@ -393,13 +366,13 @@ impl IngressConverter<'_> {
     }
 
     /// A path's match and its rewrite, if any.
-    fn path(&mut self, path: &Value, text: &str) -> (Value, Option<Value>) {
-        let prefix = |value: &str| json!({"path": {"type": "PathPrefix", "value": value}});
+    fn path(&mut self, path: &IngressPath<'_>, text: &str) -> (RouteMatch, Option<Value>) {
+        let prefix = |value: &str| RouteMatch::path("PathPrefix", value);
         let is_pattern = self.nginx_annotations.has_regex_paths();
-        if path["pathType"] == "Exact" {
+        if path.path_type == "Exact" {
             let whole = self.nginx_annotations.rewrite.as_ref();
             let whole = whole.map(|new| json!({"type": "ReplaceFullPath", "replaceFullPath": new}));
-            return (json!({"path": {"type": "Exact", "value": text}}), whole);
+            return (RouteMatch::path("Exact", text), whole);
         }
         match (self.nginx_annotations.rewrite_for(text), is_pattern) {
             (None, false) => (prefix(text), None),
@@ -419,7 +392,7 @@ impl IngressConverter<'_> {
                         .push(format!("{text}: a route cannot substitute capture groups into {new}"));
                 }
                 let value = format!("(?i){text}.*");
-                (json!({"path": {"type": "RegularExpression", "value": value}}), None)
+                (RouteMatch::path("RegularExpression", &value), None)
             }
         }
     }

@@ -18,7 +18,10 @@ use keelson_api::names::LOCAL_PROVISIONER;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use self::objects::{API_VERSION, CLASSES, CONTENTS, GROUP, SNAPSHOTS, get, name, text};
+use self::objects::{API_VERSION, CLASSES, CONTENTS, GROUP, SNAPSHOTS, get};
+use self::objects::{
+    ClassList, Content, ContentSpec, ContentStatus, Metadata, Resource, Snapshot, SnapshotSpec, SnapshotStatus,
+};
 use self::plan::{ContentState, SnapshotAction, SnapshotState};
 use super::persistent_volume::bound_volume;
 use super::persistent_volume::copy::{self, DataSource};
@@ -57,33 +60,36 @@ pub fn start(setup: &mut ControllerSetup) {
 }
 
 fn watch(setup: &mut ControllerSetup, queue: &Queue<ObjectKey>) {
-    let informer =
-        |resource| Informer::<CustomObject<Value>>::custom(&setup.client, &versioned(resource), &ListParams::default());
-    let mut snapshots = SharedInformer::from(informer(SNAPSHOTS).index(SOURCE, |it| {
-        vec![ObjectKey::new(it.key().namespace, text(&it.spec, "/source/persistentVolumeClaimName")).to_string()]
+    let all = ListParams::default();
+    let snapshots =
+        Informer::<CustomObject<SnapshotSpec, SnapshotStatus>>::custom(&setup.client, &versioned(SNAPSHOTS), &all);
+    let mut snapshots = SharedInformer::from(snapshots.index(SOURCE, |it| {
+        vec![ObjectKey::new(it.key().namespace, &*it.spec.source.persistent_volume_claim_name).to_string()]
     }));
-    let mut contents = SharedInformer::from(
-        informer(CONTENTS).index(SOURCE, |it| vec![text(&it.spec, "/source/snapshotHandle").to_owned()]),
-    );
+    let contents =
+        Informer::<CustomObject<ContentSpec, ContentStatus>>::custom(&setup.client, &versioned(CONTENTS), &all);
+    let mut contents = SharedInformer::from(contents.index(SOURCE, |it| {
+        vec![it.spec.source.snapshot_handle.clone().unwrap_or_default()]
+    }));
     let waking = queue.clone();
     snapshots.on_event(move |event| {
         waking.add(event.object().key());
-        if let Some(content) = event.object().status["boundVolumeSnapshotContentName"].as_str() {
+        if let Some(content) = event.object().status.bound_volume_snapshot_content_name.as_deref() {
             waking.add(ObjectKey::new("", content));
         }
     });
     let waking = queue.clone();
     contents.on_event(move |event| {
-        if event.object().spec["driver"] == LOCAL_PROVISIONER {
+        if event.object().spec.driver == LOCAL_PROVISIONER {
             waking.add(event.object().key());
-            waking.add(key_of(&event.object().spec["volumeSnapshotRef"]));
+            waking.add(event.object().spec.volume_snapshot_ref.key());
         }
     });
     let (waking, cache) = (queue.clone(), snapshots.lazy_cache());
     let wake_snapshots_of = move |claim: ObjectKey| {
         let all = cache.by_index(SOURCE, &claim.to_string());
         all.iter()
-            .filter(|it| it.status["readyToUse"] != true)
+            .filter(|it| it.status.ready_to_use != Some(true))
             .for_each(|it| waking.add(it.key()));
     };
     let (waking, wake) = (queue.clone(), wake_snapshots_of.clone());
@@ -133,16 +139,12 @@ fn versioned(resource: &str) -> GroupVersionResource {
     GroupVersionResource::new(GROUP, "v1", resource)
 }
 
-fn key_of(reference: &Value) -> ObjectKey {
-    ObjectKey::new(text(reference, "/namespace"), text(reference, "/name"))
-}
-
 /// The name of the PersistentVolume with a snapshot's data, if it is a local snapshot.
 pub(crate) async fn volume_of(client: &Client, namespace: &str, name: &str) -> Result<Option<String>, Error> {
-    let Some(snapshot) = get(client, SNAPSHOTS, namespace, name).await? else {
+    let Some(snapshot) = get::<Snapshot>(client, SNAPSHOTS, namespace, name).await? else {
         return Ok(None);
     };
-    let content = get(client, CONTENTS, "", &objects::content_name(&snapshot)).await?;
+    let content = get::<Content>(client, CONTENTS, "", &objects::content_name(&snapshot)).await?;
     let content = content.filter(|it| objects::is_local(it) && objects::is_reserved_for(it, &snapshot));
     Ok(content.as_ref().map(objects::volume_name))
 }
@@ -156,12 +158,12 @@ struct SnapshotController {
 
 impl SnapshotController {
     async fn reconcile_snapshot(&self, key: &ObjectKey) -> Result<Action, Error> {
-        let Some(snapshot) = get(&self.client, SNAPSHOTS, &key.namespace, &key.name).await? else {
+        let Some(snapshot) = get::<Snapshot>(&self.client, SNAPSHOTS, &key.namespace, &key.name).await? else {
             return Ok(Action::Done);
         };
-        let content = get(&self.client, CONTENTS, "", &objects::content_name(&snapshot)).await?;
-        let classes: Value = match content {
-            Some(_) => Value::Null,
+        let content = get::<Content>(&self.client, CONTENTS, "", &objects::content_name(&snapshot)).await?;
+        let classes: ClassList = match content {
+            Some(_) => ClassList::default(),
             None => self
                 .client
                 .read(&objects::path(CLASSES, "", ""), &[])
@@ -169,10 +171,7 @@ impl SnapshotController {
                 .map_err(Error::client("list VolumeSnapshotClasses"))?,
         };
         let claims = &self.caches.persistent_volume_claims;
-        let claim = ObjectKey::new(
-            &*key.namespace,
-            text(&snapshot, "/spec/source/persistentVolumeClaimName"),
-        );
+        let claim = ObjectKey::new(&*key.namespace, &*snapshot.spec.source.persistent_volume_claim_name);
         let source = bound_volume(claims, &self.caches.persistent_volumes, &claim);
         let is_restoring = |claim: &Arc<PersistentVolumeClaim>| {
             let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -182,23 +181,25 @@ impl SnapshotController {
             snapshot: &snapshot,
             content: content.as_ref(),
             source: source.as_deref(),
-            classes: classes["items"].as_array().map_or(&[], Vec::as_slice),
+            classes: &classes.items,
             is_restoring: claims.by_index(NAMESPACE, &key.namespace).iter().any(is_restoring),
         };
         let action = plan::snapshot(state, Timestamp::now());
-        let applied = self
-            .apply(action, SNAPSHOTS, &snapshot, &content.unwrap_or_default())
-            .await;
+        let content = content.map(|content| content.metadata).unwrap_or_default();
+        let applied = self.apply(action, SNAPSHOTS, &snapshot, &content).await;
         applied.map_err(Error::client(format!("update VolumeSnapshot {key}")))
     }
 
     async fn reconcile_content(&self, name: &str) -> Result<Action, Error> {
-        let Some(content) = get(&self.client, CONTENTS, "", name).await?.filter(objects::is_local) else {
+        let Some(content) = get::<Content>(&self.client, CONTENTS, "", name)
+            .await?
+            .filter(objects::is_local)
+        else {
             return Ok(Action::Done);
         };
         let failed = || Error::client(format!("update VolumeSnapshotContent {name}"));
-        let owner = key_of(&content["spec"]["volumeSnapshotRef"]);
-        let snapshot = get(&self.client, SNAPSHOTS, &owner.namespace, &owner.name).await?;
+        let owner = content.spec.volume_snapshot_ref.key();
+        let snapshot = get::<Snapshot>(&self.client, SNAPSHOTS, &owner.namespace, &owner.name).await?;
         let api = self.client.api::<PersistentVolume>();
         let volume = match api.get("", &objects::volume_name(&content)).await {
             Err(error) if error.is_not_found() => None,
@@ -213,7 +214,7 @@ impl SnapshotController {
         let source = self
             .caches
             .persistent_volumes
-            .get(&ObjectKey::new("", text(&content, "/spec/source/volumeHandle")));
+            .get(&ObjectKey::new("", &*content.spec.source.volume_handle));
         let node = source
             .as_ref()
             .and_then(|it| self.caches.nodes.get(&ObjectKey::new("", node_of(it)?)));
@@ -227,7 +228,9 @@ impl SnapshotController {
             copies: &copies,
         };
         let action = plan::content(state, Timestamp::now());
-        self.apply(action, CONTENTS, &content, &content).await.map_err(failed())
+        self.apply(action, CONTENTS, &content, &content.metadata)
+            .await
+            .map_err(failed())
     }
 
     fn api(&self, resource: &str) -> DynamicApi {
@@ -235,48 +238,47 @@ impl SnapshotController {
     }
 
     /// The event of each write leads to the next step.
-    async fn apply(
+    async fn apply<S, T>(
         &self,
         action: SnapshotAction,
         resource: &str,
-        object: &Value,
-        content: &Value,
+        object: &Resource<S, T>,
+        content: &Metadata,
     ) -> client::Result<Action> {
-        let key = key_of(&object["metadata"]);
-        let unchanged = |object: &Value, mut patch: Value| {
-            patch["metadata"]["resourceVersion"] = object["metadata"]["resourceVersion"].clone();
+        let metadata = &object.metadata;
+        let key = ObjectKey::new(&*metadata.namespace, &*metadata.name);
+        let unchanged = |metadata: &Metadata, mut patch: Value| {
+            patch["metadata"]["resourceVersion"] = metadata.resource_version.as_str().into();
             patch
         };
         match action {
             SnapshotAction::Nothing => {}
             SnapshotAction::Patch(patch) => {
                 self.api(resource)
-                    .patch(&key.namespace, &key.name, &Patch::Merge(unchanged(object, patch)))
+                    .patch(&key.namespace, &key.name, &Patch::Merge(unchanged(metadata, patch)))
                     .await?;
             }
             SnapshotAction::Status(status) => {
                 let mut path = objects::path(resource, &key.namespace, &key.name);
                 path.subresource = "status";
                 self.client
-                    .merge(&path, &unchanged(object, json!({"status": status})))
+                    .merge(&path, &unchanged(metadata, json!({"status": status})))
                     .await?;
             }
             SnapshotAction::Wait(message) => {
-                let field = |pointer| Some(text(object, pointer).to_owned());
                 let about = ObjectReference {
                     api_version: Some(API_VERSION.into()),
-                    kind: field("/kind"),
-                    namespace: field("/metadata/namespace"),
-                    name: field("/metadata/name"),
-                    uid: field("/metadata/uid"),
+                    kind: Some(object.kind.clone()),
+                    namespace: Some(metadata.namespace.clone()),
+                    name: Some(metadata.name.clone()),
+                    uid: Some(metadata.uid.clone()),
                     ..Default::default()
                 };
                 self.events
                     .event_about(about, EventType::Warning, "SnapshotPending", message);
                 return Ok(Action::RequeueAfter(RETRY_INTERVAL));
             }
-            SnapshotAction::Create(resource, value) => {
-                let name = name(&value).to_owned();
+            SnapshotAction::Create(resource, name, value) => {
                 let patch = Patch::Apply {
                     value,
                     manager: COMPONENT.into(),
@@ -287,17 +289,17 @@ impl SnapshotController {
                 self.queue.add(key);
             }
             SnapshotAction::BindContent => {
-                let patch = json!({"spec": {"volumeSnapshotRef": {"uid": object["metadata"]["uid"]}}});
+                let patch = json!({"spec": {"volumeSnapshotRef": {"uid": metadata.uid}}});
                 self.api(CONTENTS)
-                    .patch("", name(content), &Patch::Merge(unchanged(content, patch)))
+                    .patch("", &content.name, &Patch::Merge(unchanged(content, patch)))
                     .await?;
             }
             SnapshotAction::DeleteContent => {
                 let params = DeleteParams {
-                    resource_version: text(content, "/metadata/resourceVersion").into(),
+                    resource_version: content.resource_version.as_str().into(),
                     ..Default::default()
                 };
-                self.api(CONTENTS).delete("", name(content), &params).await?;
+                self.api(CONTENTS).delete("", &content.name, &params).await?;
             }
             SnapshotAction::WriteVolume(volume) => {
                 let api = self.client.api::<PersistentVolume>();

@@ -8,9 +8,12 @@ use api::quantity::Quantity;
 use jiff::Timestamp;
 use keelson_api::names::LOCAL_PROVISIONER;
 use placement_rules::volume::{capacity_bytes, class_of_volume};
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::objects::{self, API_VERSION, CLASSES, CONTENTS, finalizers, is_deleting, name, text};
+use super::objects::{
+    self, API_VERSION, CLASSES, CONTENTS, Class, Content, ContentStatus, Metadata, Snapshot, SnapshotStatus,
+};
 use crate::persistent_volume::copy;
 use kube_controller_manager_shared::indexes::node_of;
 
@@ -31,8 +34,8 @@ pub(super) enum SnapshotAction {
     Status(Value),
     /// Record a warning event and try again later.
     Wait(String),
-    /// The resource and the object.
-    Create(&'static str, Value),
+    /// The resource, the name and the object.
+    Create(&'static str, String, Value),
     /// Set the snapshot's UID in its content.
     BindContent,
     DeleteContent,
@@ -41,11 +44,11 @@ pub(super) enum SnapshotAction {
 
 #[derive(Clone, Copy)]
 pub(super) struct SnapshotState<'a> {
-    pub snapshot: &'a Value,
-    pub content: Option<&'a Value>,
+    pub snapshot: &'a Snapshot,
+    pub content: Option<&'a Content>,
     /// The volume that the source PVC is bound to.
     pub source: Option<&'a PersistentVolume>,
-    pub classes: &'a [Value],
+    pub classes: &'a [Class],
     /// Whether an unbound PVC has the snapshot as its data source.
     pub is_restoring: bool,
 }
@@ -54,15 +57,15 @@ pub(super) fn snapshot(state: SnapshotState<'_>, now: Timestamp) -> SnapshotActi
     let snapshot = state.snapshot;
     let local = state.content.filter(|content| objects::is_local(content));
     let content = local.filter(|content| objects::is_reserved_for(content, snapshot));
-    if is_deleting(snapshot) {
+    if snapshot.metadata.is_deleting() {
         return match content {
-            Some(content) if state.is_restoring && content["status"]["readyToUse"] == true => {
+            Some(content) if state.is_restoring && content.status.ready_to_use == Some(true) => {
                 SnapshotAction::Wait("Snapshot is being used to restore a PVC".into())
             }
-            Some(content) if content["spec"]["deletionPolicy"] == "Delete" && !is_deleting(content) => {
+            Some(content) if content.spec.deletion_policy == "Delete" && !content.metadata.is_deleting() => {
                 SnapshotAction::DeleteContent
             }
-            _ => set_finalizer(snapshot, SNAPSHOT_FINALIZER, false).unwrap_or(SnapshotAction::Nothing),
+            _ => set_finalizer(&snapshot.metadata, SNAPSHOT_FINALIZER, false).unwrap_or(SnapshotAction::Nothing),
         };
     }
     let planned = match (content, state.content) {
@@ -70,11 +73,11 @@ pub(super) fn snapshot(state: SnapshotState<'_>, now: Timestamp) -> SnapshotActi
         (None, None) => create_content(state),
         (None, Some(other)) if local.is_some() => Err(format!(
             "VolumeSnapshotContent [{}] is bound to a different snapshot",
-            name(other)
+            other.metadata.name
         )),
         (None, Some(_)) => Ok(SnapshotAction::Nothing),
     };
-    planned.unwrap_or_else(|message| match snapshot["status"]["error"].is_null() {
+    planned.unwrap_or_else(|message| match snapshot.status.error.is_none() {
         true => SnapshotAction::Status(failure(&message, now)),
         // Replacing an error of upstream's snapshot controller would start a write loop.
         false => SnapshotAction::Wait(message),
@@ -82,41 +85,44 @@ pub(super) fn snapshot(state: SnapshotState<'_>, now: Timestamp) -> SnapshotActi
 }
 
 /// Writes the same status as upstream's snapshot controller would.
-fn follow_content(snapshot: &Value, content: &Value) -> SnapshotAction {
-    if let Some(patch) = set_finalizer(snapshot, SNAPSHOT_FINALIZER, true) {
+fn follow_content(snapshot: &Snapshot, content: &Content) -> SnapshotAction {
+    if let Some(patch) = set_finalizer(&snapshot.metadata, SNAPSHOT_FINALIZER, true) {
         return patch;
     }
-    if text(content, "/spec/volumeSnapshotRef/uid").is_empty() {
+    if content.spec.volume_snapshot_ref.uid.is_empty() {
         return SnapshotAction::BindContent;
     }
-    let (current, status) = (&snapshot["status"], &content["status"]);
-    let mut wanted =
-        json!({"boundVolumeSnapshotContentName": name(content), "readyToUse": status["readyToUse"] == true});
+    let current = &snapshot.status;
+    let status = &content.status;
+    let mut wanted = SnapshotStatus {
+        bound_volume_snapshot_content_name: Some(content.metadata.name.clone()),
+        ready_to_use: Some(status.ready_to_use == Some(true)),
+        ..current.clone()
+    };
     // Upstream's controller repeats its error about a deleted class, so replacing that would start a write loop.
-    if !text(current, "/error/message").starts_with("Failed to get snapshot class")
-        || current["readyToUse"] != wanted["readyToUse"]
-    {
-        wanted["error"] = status["error"].clone();
+    let message = current.error.as_ref().and_then(|error| error.message.as_deref());
+    let is_class_missing = message.is_some_and(|message| message.starts_with("Failed to get snapshot class"));
+    if !is_class_missing || current.ready_to_use != wanted.ready_to_use {
+        wanted.error.clone_from(&status.error);
     }
-    if let Some(size) = status["restoreSize"]
-        .as_u64()
-        .filter(|_| current["restoreSize"].is_null())
-    {
-        wanted["restoreSize"] = Quantity::bytes(size).to_meta().0.into();
+    let size = status.restore_size.and_then(|size| u64::try_from(size).ok());
+    if let Some(size) = size.filter(|_| current.restore_size.is_none()) {
+        wanted.restore_size = Some(Quantity::bytes(size).to_meta().0.into());
     }
-    if let Some(time) = status["creationTime"]
-        .as_i64()
+    if let Some(time) = status
+        .creation_time
         .and_then(|it| Timestamp::from_nanosecond(it.into()).ok())
     {
-        wanted["creationTime"] = format!("{time:.0}").into();
+        wanted.creation_time = Some(format!("{time:.0}"));
     }
-    set_status(snapshot, wanted)
+    set_status(current, &wanted)
 }
 
 fn create_content(state: SnapshotState<'_>) -> Result<SnapshotAction, String> {
     let snapshot = state.snapshot;
-    let is_protected = finalizers(snapshot).contains(&SNAPSHOT_FINALIZER);
-    if !text(snapshot, "/status/boundVolumeSnapshotContentName").is_empty() {
+    let is_protected = has_finalizer(&snapshot.metadata, SNAPSHOT_FINALIZER);
+    let bound = snapshot.status.bound_volume_snapshot_content_name.as_deref();
+    if bound.is_some_and(|name| !name.is_empty()) {
         // A second attempt would have newer data.
         return if is_protected {
             Err("VolumeSnapshotContent is missing".into())
@@ -124,17 +130,18 @@ fn create_content(state: SnapshotState<'_>) -> Result<SnapshotAction, String> {
             Ok(SnapshotAction::Nothing)
         };
     }
-    let requested = text(snapshot, "/spec/volumeSnapshotClassName");
-    let mut local = state
-        .classes
-        .iter()
-        .filter(|class| class["driver"] == LOCAL_PROVISIONER);
+    let requested = snapshot.spec.volume_snapshot_class_name.as_str();
+    let mut local = state.classes.iter().filter(|class| class.driver == LOCAL_PROVISIONER);
     let class = local.find(|class| match requested {
-        "" => class["metadata"]["annotations"][IS_DEFAULT] == "true",
-        requested => name(class) == requested,
+        "" => class
+            .metadata
+            .annotations
+            .get(IS_DEFAULT)
+            .is_some_and(|value| value == "true"),
+        requested => class.metadata.name == requested,
     });
     let Some(source) = state.source.filter(|volume| node_of(volume).is_some()) else {
-        let claim = text(snapshot, "/spec/source/persistentVolumeClaimName");
+        let claim = &snapshot.spec.source.persistent_volume_claim_name;
         return match !claim.is_empty() && (requested == DEFAULT_CLASS || !requested.is_empty() && class.is_some()) {
             true => Err(format!(
                 "PersistentVolumeClaim {claim} is not bound to a volume of {LOCAL_PROVISIONER}"
@@ -145,36 +152,38 @@ fn create_content(state: SnapshotState<'_>) -> Result<SnapshotAction, String> {
     let Some(class) = class else {
         return create_class(requested, state.classes);
     };
-    if let Some(parameter) = class["parameters"].as_object().and_then(|all| all.keys().next()) {
+    if let Some(parameter) = class.parameters.keys().next() {
         return Err(format!(
             "VolumeSnapshotClass {}: unknown parameter {parameter:?}",
-            name(class)
+            class.metadata.name
         ));
     }
     if requested.is_empty() {
         return Ok(SnapshotAction::Patch(
-            json!({"spec": {"volumeSnapshotClassName": name(class)}}),
+            json!({"spec": {"volumeSnapshotClassName": class.metadata.name}}),
         ));
     }
-    let metadata = &snapshot["metadata"];
+    let metadata = &snapshot.metadata;
+    let name = objects::content_name(snapshot);
     let content = json!({
         "apiVersion": API_VERSION, "kind": "VolumeSnapshotContent",
-        "metadata": {"name": objects::content_name(snapshot), "finalizers": [CONTENT_FINALIZER]},
+        "metadata": {"name": name, "finalizers": [CONTENT_FINALIZER]},
         "spec": {
-            "driver": LOCAL_PROVISIONER, "deletionPolicy": class["deletionPolicy"], "volumeSnapshotClassName": requested,
+            "driver": LOCAL_PROVISIONER, "deletionPolicy": class.deletion_policy, "volumeSnapshotClassName": requested,
             "source": {"volumeHandle": source.name()}, "sourceVolumeMode": copy::volume_mode(source),
             "volumeSnapshotRef": {"apiVersion": API_VERSION, "kind": "VolumeSnapshot",
-                "namespace": metadata["namespace"], "name": metadata["name"], "uid": metadata["uid"]},
+                "namespace": metadata.namespace, "name": metadata.name, "uid": metadata.uid},
         },
     });
-    Ok(set_finalizer(snapshot, SNAPSHOT_FINALIZER, true).unwrap_or(SnapshotAction::Create(CONTENTS, content)))
+    Ok(set_finalizer(&snapshot.metadata, SNAPSHOT_FINALIZER, true)
+        .unwrap_or(SnapshotAction::Create(CONTENTS, name, content)))
 }
 
 /// An administrator's own classes take the place of the built-in one.
-fn create_class(requested: &str, classes: &[Value]) -> Result<SnapshotAction, String> {
+fn create_class(requested: &str, classes: &[Class]) -> Result<SnapshotAction, String> {
     let is_replaced = classes
         .iter()
-        .any(|class| class["driver"] == LOCAL_PROVISIONER || name(class) == DEFAULT_CLASS);
+        .any(|class| class.driver == LOCAL_PROVISIONER || class.metadata.name == DEFAULT_CLASS);
     if is_replaced || !["", DEFAULT_CLASS].contains(&requested) {
         return Err(format!(
             "volumeSnapshotClassName must name a VolumeSnapshotClass with the driver {LOCAL_PROVISIONER}"
@@ -185,13 +194,13 @@ fn create_class(requested: &str, classes: &[Value]) -> Result<SnapshotAction, St
         "metadata": {"name": DEFAULT_CLASS, "annotations": {IS_DEFAULT: "true"}},
         "driver": LOCAL_PROVISIONER, "deletionPolicy": "Delete",
     });
-    Ok(SnapshotAction::Create(CLASSES, class))
+    Ok(SnapshotAction::Create(CLASSES, DEFAULT_CLASS.to_owned(), class))
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct ContentState<'a> {
-    pub content: &'a Value,
-    pub snapshot: Option<&'a Value>,
+    pub content: &'a Content,
+    pub snapshot: Option<&'a Snapshot>,
     /// Holds the data.
     pub volume: Option<&'a PersistentVolume>,
     pub source: Option<&'a PersistentVolume>,
@@ -207,17 +216,14 @@ pub(super) fn content(state: ContentState<'_>, now: Timestamp) -> SnapshotAction
     let volume = state
         .volume
         .filter(|it| copy::content_of(it).is_some() && !copy::is_discarded(it));
-    if is_deleting(content) {
+    if content.metadata.is_deleting() {
         if state
             .snapshot
-            .is_some_and(|it| objects::is_reserved_for(content, it) && !is_deleting(it))
+            .is_some_and(|it| objects::is_reserved_for(content, it) && !it.metadata.is_deleting())
         {
             return SnapshotAction::Nothing;
         }
-        if let Some(mut volume) = volume
-            .filter(|_| content["spec"]["deletionPolicy"] == "Delete")
-            .cloned()
-        {
+        if let Some(mut volume) = volume.filter(|_| content.spec.deletion_policy == "Delete").cloned() {
             volume
                 .metadata
                 .annotations
@@ -225,41 +231,45 @@ pub(super) fn content(state: ContentState<'_>, now: Timestamp) -> SnapshotAction
                 .insert(copy::DISCARD.into(), "true".into());
             return SnapshotAction::WriteVolume(volume.into());
         }
-        return set_finalizer(content, CONTENT_FINALIZER, false).unwrap_or(SnapshotAction::Nothing);
+        return set_finalizer(&content.metadata, CONTENT_FINALIZER, false).unwrap_or(SnapshotAction::Nothing);
     }
-    if let Some(patch) = set_finalizer(content, CONTENT_FINALIZER, true) {
+    if let Some(patch) = set_finalizer(&content.metadata, CONTENT_FINALIZER, true) {
         return patch;
     }
-    let is_new = content["status"]["snapshotHandle"].is_null() && content["spec"]["source"]["snapshotHandle"].is_null();
+    let is_new = content.status.snapshot_handle.is_none() && content.spec.source.snapshot_handle.is_none();
     let planned = match volume {
-        Some(volume) => volume_status(volume).map(|status| set_status(content, status)),
+        Some(volume) => volume_status(volume).map(|status| set_status(&content.status, &status)),
         None if is_new => create_volume(state).map(|volume| SnapshotAction::WriteVolume(volume.into())),
         None => Err(format!(
             "PersistentVolume {} is missing or holds no snapshot",
             objects::volume_name(content)
         )),
     };
-    planned.unwrap_or_else(|message| match content["status"]["error"]["message"] == message {
+    let reported = content.status.error.as_ref().and_then(|error| error.message.as_ref());
+    planned.unwrap_or_else(|message| match reported == Some(&message) {
         true => SnapshotAction::Wait(message),
         false => SnapshotAction::Status(failure(&message, now)),
     })
 }
 
-fn volume_status(volume: &PersistentVolume) -> Result<Value, String> {
+fn volume_status(volume: &PersistentVolume) -> Result<ContentStatus, String> {
     if let Some(error) = volume.annotations().get(copy::ERROR) {
         return Err(error.clone());
     }
     let copied = volume.annotations().get(copy::COPIED_AT);
     let copied = copied.and_then(|time| i64::try_from(time.parse::<Timestamp>().ok()?.as_nanosecond()).ok());
     // Backup tools resume the application once there is a handle, so it is set only when the data is captured.
-    Ok(json!({
-        "snapshotHandle": copied.map(|_| volume.name()), "creationTime": copied, "readyToUse": copied.is_some(),
-        "restoreSize": capacity_bytes(volume), "error": null,
-    }))
+    Ok(ContentStatus {
+        snapshot_handle: copied.map(|_| volume.name().to_owned()),
+        ready_to_use: Some(copied.is_some()),
+        restore_size: Some(capacity_bytes(volume)),
+        creation_time: copied,
+        error: None,
+    })
 }
 
 fn create_volume(state: ContentState<'_>) -> Result<PersistentVolume, String> {
-    let namespace = text(state.content, "/spec/volumeSnapshotRef/namespace");
+    let namespace = state.content.spec.volume_snapshot_ref.namespace.as_str();
     let is_theirs =
         |it: &&PersistentVolume| copy::claim_ref(it).is_some_and(|claim| claim.namespace.as_deref() == Some(namespace));
     let source = state
@@ -269,7 +279,7 @@ fn create_volume(state: ContentState<'_>) -> Result<PersistentVolume, String> {
     check_quota(source, state.copies, state.quotas)?;
     copy::snapshot_volume(
         &objects::volume_name(state.content),
-        name(state.content),
+        &state.content.metadata.name,
         source,
         state.node,
     )
@@ -314,17 +324,21 @@ fn failure(message: &str, now: Timestamp) -> Value {
     json!({"readyToUse": false, "error": {"message": message, "time": format!("{now:.0}")}})
 }
 
-fn set_status(object: &Value, wanted: Value) -> SnapshotAction {
-    let mut fields = wanted.as_object().into_iter().flatten();
-    match fields.all(|(field, value)| object["status"][field] == *value) {
-        true => SnapshotAction::Nothing,
-        false => SnapshotAction::Status(wanted),
+fn set_status<T: PartialEq + Serialize>(current: &T, wanted: &T) -> SnapshotAction {
+    if current == wanted {
+        SnapshotAction::Nothing
+    } else {
+        SnapshotAction::Status(json!(wanted))
     }
 }
 
-fn set_finalizer(object: &Value, finalizer: &str, is_wanted: bool) -> Option<SnapshotAction> {
-    let mut all = finalizers(object);
-    (all.contains(&finalizer) != is_wanted).then(|| {
+fn has_finalizer(metadata: &Metadata, finalizer: &str) -> bool {
+    metadata.finalizers.iter().any(|other| other == finalizer)
+}
+
+fn set_finalizer(metadata: &Metadata, finalizer: &str, is_wanted: bool) -> Option<SnapshotAction> {
+    (has_finalizer(metadata, finalizer) != is_wanted).then(|| {
+        let mut all: Vec<&str> = metadata.finalizers.iter().map(String::as_str).collect();
         all.retain(|other| *other != finalizer);
         all.extend(is_wanted.then_some(finalizer));
         SnapshotAction::Patch(json!({"metadata": {"finalizers": all}}))
@@ -358,13 +372,17 @@ mod tests {
         world
     }
 
+    fn decode<T: serde::de::DeserializeOwned>(object: &Value) -> T {
+        serde_json::from_value(object.clone()).unwrap()
+    }
+
     /// The part of an action that the tables compare.
     fn summary(action: &SnapshotAction) -> String {
         match action {
             SnapshotAction::Nothing => "nothing".into(),
             SnapshotAction::BindContent => "bind the content".into(),
             SnapshotAction::DeleteContent => "delete the content".into(),
-            SnapshotAction::Create(resource, _) => format!("create {resource}"),
+            SnapshotAction::Create(resource, ..) => format!("create {resource}"),
             SnapshotAction::Patch(patch) => format!("finalizers: {}", patch["metadata"]["finalizers"]),
             SnapshotAction::Wait(message) => format!("wait: {message}"),
             SnapshotAction::Status(status) => match status["error"]["message"].as_str() {
@@ -435,11 +453,12 @@ mod tests {
             ),
         ] {
             let world = world(&format!("{first} {second}"));
+            let content: Option<Content> = world.get("content").map(decode);
             let state = SnapshotState {
-                snapshot: &world["snapshot"],
-                content: world.get("content"),
+                snapshot: &decode(&world["snapshot"]),
+                content: content.as_ref(),
                 source: Some(&source()),
-                classes: &Vec::from_iter(world.get("class").cloned()),
+                classes: &Vec::from_iter(world.get("class").map(decode::<Class>)),
                 is_restoring: world["restoring"] == true,
             };
             let action = snapshot(state, Timestamp::UNIX_EPOCH);
@@ -505,9 +524,10 @@ mod tests {
                     .get_or_insert_default()
                     .insert(key.clone(), value.as_str().unwrap().into());
             }
+            let snapshot: Option<Snapshot> = world.get("snapshot").map(decode);
             let state = ContentState {
-                content: &world["content"],
-                snapshot: world.get("snapshot"),
+                content: &decode(&world["content"]),
+                snapshot: snapshot.as_ref(),
                 volume: world.get("volume").map(|_| &volume),
                 source: Some(&source()),
                 node: Some(&node()),
@@ -540,13 +560,15 @@ mod tests {
         seed["kind"] = "VolumeSnapshot".into();
         seed["metadata"]["finalizers"] = json!(["a.example/f"]);
         let volume = source();
-        let plan = |object: Value| {
-            [None, Some(&world["content"])].map(|content| {
+        let content: Content = decode(&world["content"]);
+        let class: Class = decode(&world["class"]);
+        let plan = |object: Snapshot| {
+            [None, Some(&content)].map(|content| {
                 let state = SnapshotState {
                     snapshot: &object,
                     content,
                     source: Some(&volume),
-                    classes: std::slice::from_ref(&world["class"]),
+                    classes: std::slice::from_ref(&class),
                     is_restoring: false,
                 };
                 snapshot(state, Timestamp::UNIX_EPOCH)
@@ -555,6 +577,6 @@ mod tests {
         growth::Growth::new(seed)
             .definition(definition)
             .draws(4)
-            .check_with(|object| object, plan);
+            .check_with(|object| decode::<Snapshot>(&object), plan);
     }
 }
