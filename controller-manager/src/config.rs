@@ -409,25 +409,6 @@ pub struct LeaderElectionConfig {
     pub retry_period: Duration,
 }
 
-impl LeaderElectionConfig {
-    /// A Lease that expires before its holder stops allows two leaders. Earlier releases started with such
-    /// settings, so they are corrected instead of refused.
-    fn with_safe_lease_duration(mut self) -> Self {
-        let longest_lead = self.renew_deadline.saturating_add(self.retry_period);
-        // A Lease stores whole seconds.
-        let minimum = Duration::from_secs(longest_lead.as_secs().saturating_add(1));
-        if self.lease_duration < minimum {
-            tracing::warn!(
-                "using a leader election lease duration of {minimum:?} instead of {:?}; \
-                 for a shorter one, lower the renew deadline and the retry period",
-                self.lease_duration
-            );
-            self.lease_duration = minimum;
-        }
-        self
-    }
-}
-
 impl Config {
     /// Loads the file that the flags name and applies the flags over it.
     pub fn load(flags: Flags) -> Result<Config, ConfigError> {
@@ -466,12 +447,14 @@ impl Config {
             let period = |flag: Option<Duration>, file: Option<ConfigDuration>, seconds| {
                 flag.or(file.map(|text| text.0)).unwrap_or(Duration::from_secs(seconds))
             };
+            let lease_duration = period(flags.leader_elect_lease_duration, election.lease_duration, 15);
+            let renew_deadline = period(flags.leader_elect_renew_deadline, election.renew_deadline, 10);
+            let retry_period = period(flags.leader_elect_retry_period, election.retry_period, 2);
             LeaderElectionConfig {
-                lease_duration: period(flags.leader_elect_lease_duration, election.lease_duration, 15),
-                renew_deadline: period(flags.leader_elect_renew_deadline, election.renew_deadline, 10),
-                retry_period: period(flags.leader_elect_retry_period, election.retry_period, 2),
+                lease_duration: client::leader::safe_lease_duration(lease_duration, renew_deadline, retry_period),
+                renew_deadline,
+                retry_period,
             }
-            .with_safe_lease_duration()
         });
         let allocate = flags
             .allocate_node_cidrs

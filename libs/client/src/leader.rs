@@ -40,6 +40,21 @@ impl LeaderConfig {
     }
 }
 
+/// Raises a lease duration that would let the Lease expire before its holder stops, which allows two leaders. Earlier
+/// releases started with such settings, so they are corrected instead of refused.
+pub fn safe_lease_duration(wanted: Duration, renew_deadline: Duration, retry_period: Duration) -> Duration {
+    let longest_lead = renew_deadline.saturating_add(retry_period);
+    // A Lease stores whole seconds.
+    let minimum = Duration::from_secs(longest_lead.as_secs().saturating_add(1));
+    if wanted < minimum {
+        tracing::warn!(
+            "using a leader election lease duration of {minimum:?} instead of {wanted:?}; \
+             for a shorter one, lower the renew deadline and the retry period"
+        );
+    }
+    wanted.max(minimum)
+}
+
 #[derive(Debug)]
 pub struct Leadership {
     leading: watch::Receiver<bool>,
