@@ -25,7 +25,9 @@ use tokio::time::Instant;
 
 use super::endpointslice::SERVICE_NAME;
 use super::service_lb::LoadBalancerSettings;
-use kube_controller_manager_shared::ingress_informers::{GROUP, GatewaySpec, IngressCaches, is_accepted, parent};
+use kube_controller_manager_shared::ingress_informers::{
+    GROUP, GatewaySpec, IngressCaches, has_unavailable_port, is_accepted, parent,
+};
 use kube_controller_manager_shared::semantic;
 use kube_controller_manager_shared::setup::{Caches, ControllerSetup};
 
@@ -156,11 +158,9 @@ pub(crate) fn service(wanted: &DesiredGatewayService, key: &ObjectKey, before: O
 /// Whether a Gateway gets a Service in a cluster without a pool: if an older Gateway has one of its ports, or if it
 /// sets infrastructure metadata. It then keeps the Service, since clients know the address.
 fn needs_node_port_service(gateway: &CustomObject<GatewaySpec>, before: Option<&Service>) -> bool {
-    let listeners = gateway.status["listeners"].as_array().into_iter().flatten();
-    let mut conditions = listeners.filter_map(|one| one["conditions"].as_array()).flatten();
     let infrastructure = &gateway.spec.infrastructure;
-    let is_needed = conditions.any(|condition| condition["reason"] == "PortUnavailable")
-        || !(infrastructure.labels.is_empty() && infrastructure.annotations.is_empty());
+    let is_needed =
+        has_unavailable_port(gateway) || !(infrastructure.labels.is_empty() && infrastructure.annotations.is_empty());
     match before {
         None => is_needed,
         // Leave an unrelated Service with that name alone.

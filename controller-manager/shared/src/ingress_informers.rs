@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use api::GroupVersionResource;
 use api::ObjectKey;
 use api::core::v1::ConfigMap;
+use api::ingress::PORT_UNAVAILABLE;
 use api::meta::ObjectMeta;
 use api::networking::v1::{Ingress, IngressClass, IngressRule};
 use client::{Client, CustomObject, Event, Informer, ListParams};
@@ -97,10 +98,40 @@ pub fn parent(set: &CustomObject<GatewaySpec>) -> ObjectKey {
     ObjectKey::new(named.namespace.as_deref().unwrap_or(own), named.name.clone())
 }
 
+/// The status of a Gateway or a ListenerSet.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct GatewayStatus {
+    conditions: Option<Vec<StatusCondition>>,
+    listeners: Option<Vec<ListenerStatus>>,
+}
+
+#[derive(Deserialize)]
+struct ListenerStatus {
+    conditions: Option<Vec<StatusCondition>>,
+}
+
+#[derive(Deserialize)]
+struct StatusCondition {
+    r#type: Option<String>,
+    status: Option<String>,
+    reason: Option<String>,
+}
+
 /// Whether the Gateway has accepted the ListenerSet.
 pub fn is_accepted(set: &CustomObject<GatewaySpec>) -> bool {
-    let mut conditions = set.status["conditions"].as_array().into_iter().flatten();
-    conditions.any(|condition| condition["type"] == "Accepted" && condition["status"] == "True")
+    let status = GatewayStatus::deserialize(&set.status).unwrap_or_default();
+    let mut conditions = status.conditions.into_iter().flatten();
+    conditions
+        .any(|condition| condition.r#type.as_deref() == Some("Accepted") && condition.status.as_deref() == Some("True"))
+}
+
+/// Whether a listener cannot have its port on the nodes' addresses.
+pub fn has_unavailable_port(gateway: &CustomObject<GatewaySpec>) -> bool {
+    let status = GatewayStatus::deserialize(&gateway.status).unwrap_or_default();
+    let listeners = status.listeners.into_iter().flatten();
+    let mut conditions = listeners.filter_map(|listener| listener.conditions).flatten();
+    conditions.any(|condition| condition.reason.as_deref() == Some(PORT_UNAVAILABLE))
 }
 
 /// The hosts and parents of an HTTPRoute, GRPCRoute or TLSRoute.

@@ -4,6 +4,7 @@ use api::ObjectKey;
 use api::ingress::CONTROLLER;
 use api::meta::ObjectMeta;
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::objects::Reference;
@@ -45,6 +46,27 @@ impl DesiredCondition {
     }
 }
 
+/// What is read of a stored condition. Statuses are merged as JSON, to keep all that other controllers wrote.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StoredCondition<'a> {
+    r#type: Option<&'a str>,
+    status: Option<&'a str>,
+    last_transition_time: Option<&'a str>,
+}
+
+/// What identifies the stored entry for a listener, a parent or an ancestor.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StoredEntry<'a> {
+    name: Option<&'a str>,
+    controller_name: Option<&'a str>,
+}
+
+fn is_own_entry(entry: &Value) -> bool {
+    StoredEntry::deserialize(entry).unwrap_or_default().controller_name == Some(CONTROLLER)
+}
+
 /// Merges conditions into a list, keeping other controllers' conditions, the order, and the transition times of
 /// unchanged ones.
 pub(crate) fn merge(
@@ -56,10 +78,9 @@ pub(crate) fn merge(
 ) -> Value {
     let before = before.as_array().map(Vec::as_slice).unwrap_or_default();
     let own = own.iter().map(|condition| {
-        let same = before
-            .iter()
-            .find(|one| one["type"] == condition.name && one["status"] == condition.status);
-        let since = same.and_then(|one| one["lastTransitionTime"].as_str());
+        let mut stored = before.iter().filter_map(|one| StoredCondition::deserialize(one).ok());
+        let same = stored.find(|one| one.r#type == Some(condition.name) && one.status == Some(condition.status));
+        let since = same.and_then(|one| one.last_transition_time);
         json!({
             "type": condition.name,
             "status": condition.status,
@@ -70,7 +91,8 @@ pub(crate) fn merge(
         })
     });
     merge_in_place(before, own, "type", |one| {
-        own_types.iter().any(|name| one["type"] == *name)
+        let stored = StoredCondition::deserialize(one).unwrap_or_default();
+        own_types.iter().any(|name| stored.r#type == Some(*name))
     })
 }
 
@@ -236,19 +258,20 @@ impl DesiredStatus {
 /// [`merge_in_place`] for a list whose entries name their controller.
 fn merge_per_controller(before: &Value, own: impl Iterator<Item = Value>, key: &str) -> Value {
     let before = before.as_array().map(Vec::as_slice).unwrap_or_default();
-    merge_in_place(before, own, key, |one| one["controllerName"] == CONTROLLER)
+    merge_in_place(before, own, key, is_own_entry)
 }
 
 fn find_own_entry(all: &Value, name: &str, reference: &Value) -> Value {
     let mut all = all.as_array().into_iter().flatten();
-    let existing = all.find(|one| one["controllerName"] == CONTROLLER && one[name] == *reference);
+    let existing = all.find(|one| is_own_entry(one) && one[name] == *reference);
     existing.cloned().unwrap_or(Value::Null)
 }
 
 fn listener_statuses(before: &Value, listeners: &[DesiredListenerStatus], generation: i64, now: Timestamp) -> Value {
     let of = |listener: &DesiredListenerStatus| {
         let mut all = before.as_array().into_iter().flatten();
-        let existing = all.find(|one| one["name"] == listener.name.as_str());
+        let existing =
+            all.find(|one| StoredEntry::deserialize(*one).unwrap_or_default().name == Some(listener.name.as_str()));
         let conditions = existing.and_then(|one| one.get("conditions")).unwrap_or(&Value::Null);
         let kinds = listener.kinds.iter();
         json!({
@@ -261,23 +284,31 @@ fn listener_statuses(before: &Value, listeners: &[DesiredListenerStatus], genera
     listeners.iter().map(of).collect()
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ParentRef<'a> {
+    group: &'a str,
+    kind: &'a str,
+    name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    namespace: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    section_name: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    port: Option<u16>,
+}
+
 /// Fills in the CRD's defaults, so that the result equals the stored value.
 fn defaulted_parent_ref(parent: &Reference) -> Value {
-    let mut reference = json!({
-        "group": parent.group.as_deref().unwrap_or(super::objects::GROUP),
-        "kind": parent.kind.as_deref().unwrap_or("Gateway"),
-        "name": parent.name,
-    });
-    if let Some(namespace) = &parent.namespace {
-        reference["namespace"] = json!(namespace);
-    }
-    if let Some(section) = &parent.section_name {
-        reference["sectionName"] = json!(section);
-    }
-    if let Some(port) = parent.port {
-        reference["port"] = json!(port);
-    }
-    reference
+    let reference = ParentRef {
+        group: parent.group.as_deref().unwrap_or(super::objects::GROUP),
+        kind: parent.kind.as_deref().unwrap_or("Gateway"),
+        name: &parent.name,
+        namespace: parent.namespace.as_deref(),
+        section_name: parent.section_name.as_deref(),
+        port: parent.port,
+    };
+    json!(reference)
 }
 
 #[cfg(test)]
@@ -353,7 +384,7 @@ mod tests {
         let conditions = parents[1]["conditions"].as_array().unwrap();
         let seen: Vec<_> = conditions
             .iter()
-            .map(|one| (one["type"].as_str().unwrap(), one["lastTransitionTime"].as_str()))
+            .map(|one| (one["type"].as_str().unwrap(), one.last_transition_time))
             .collect();
         assert_eq!(
             seen,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use api::ObjectKey;
+use api::ingress::PORT_UNAVAILABLE;
 use rustls::ServerConfig;
 use rustls::sign::CertifiedKey;
 use tenant_isolation::{Limits, NamespaceBudgets, Rejection};
@@ -767,7 +768,7 @@ impl ListenerState {
                 && self.accepted.status == "True"
             {
                 // This reason tells kube-controller-manager that the Gateway needs its own Service.
-                self.accepted = DesiredCondition::unsatisfied("Accepted", "PortUnavailable", error);
+                self.accepted = DesiredCondition::unsatisfied("Accepted", PORT_UNAVAILABLE, error);
                 programmed = DesiredCondition::unsatisfied("Programmed", "Invalid", "see the Accepted condition");
             }
             if let Some(beside) = beside {

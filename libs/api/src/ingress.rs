@@ -8,6 +8,9 @@ use crate::networking::v1::{Ingress, IngressClass};
 
 /// The controller name in Keelson's IngressClasses and GatewayClasses.
 pub const CONTROLLER: &str = "keelson.dev/gateway";
+/// The reason that a listener is not accepted on the nodes' addresses. The controller manager then gives its Gateway a
+/// Service.
+pub const PORT_UNAVAILABLE: &str = "PortUnavailable";
 /// The deprecated class annotation.
 const LEGACY_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";

@@ -126,14 +126,20 @@ pub(crate) fn set_mutated_template_condition(status: &mut DeploymentStatus, name
 pub(crate) fn is_template_mutated(status: &DeploymentStatus, name: &str) -> bool {
     find(status, PROGRESSING).is_some_and(|condition| {
         let message = condition.message.as_deref().unwrap_or("");
-        reason(condition) == TEMPLATE_MUTATED && message.contains(&format!("\"{name}\""))
+        reason(condition) == TEMPLATE_MUTATED && message.contains(&quoted(name))
     })
+}
+
+/// A condition has no field for the ReplicaSet, so its message names it in this form.
+fn quoted(name: &str) -> String {
+    format!("\"{name}\"")
 }
 
 /// The message of that condition and of its event.
 pub(crate) fn mutated_template_message(name: &str) -> String {
+    let name = quoted(name);
     format!(
-        "Admission changed the pod template of new replica set \"{name}\", so the rollout has stopped. \
+        "Admission changed the pod template of new replica set {name}, so the rollout has stopped. \
          Exclude ReplicaSets from the mutating webhook or policy, then run kubectl rollout restart."
     )
 }
