@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use anyhow::{Context, Result};
 use hyper::Method;
 use keelson_host::cluster::api::{ApiClient, JSON, percent_encode};
+use keelson_host::cluster::discovery;
 use serde_json::{Value, json};
 
 use super::plan::ObjectId;
@@ -58,18 +59,14 @@ impl ObjectClient {
         };
         let key = (group_path.clone(), id.kind.clone());
         if !self.resources.contains_key(&key) {
-            let listed = self.get(&group_path).await?;
-            for entry in listed["resources"].as_array().into_iter().flatten() {
-                if let (Some(kind), Some(plural)) = (entry["kind"].as_str(), entry["name"].as_str())
-                    && !plural.contains('/')
-                {
-                    let resource = ServedResource {
-                        group_path: group_path.clone(),
-                        plural: plural.to_owned(),
-                        is_namespaced: entry["namespaced"] == true,
-                    };
-                    self.resources.insert((group_path.clone(), kind.to_owned()), resource);
-                }
+            let listed = discovery::resources(self.get(&group_path).await?)?;
+            for entry in listed.into_iter().filter(|entry| !entry.name.contains('/')) {
+                let resource = ServedResource {
+                    group_path: group_path.clone(),
+                    plural: entry.name,
+                    is_namespaced: entry.namespaced,
+                };
+                self.resources.insert((group_path.clone(), entry.kind), resource);
             }
         }
         Ok(self.resources.get(&key).cloned())
@@ -81,8 +78,8 @@ impl ObjectClient {
             return self.discover(id, "v1").await;
         }
         let group = self.get(&format!("/apis/{}", percent_encode(&id.group))).await?;
-        for entry in group["versions"].as_array().into_iter().flatten() {
-            if let Some(resource) = self.discover(id, entry["version"].as_str().unwrap_or_default()).await? {
+        for entry in discovery::versions(group)? {
+            if let Some(resource) = self.discover(id, &entry.version).await? {
                 return Ok(Some(resource));
             }
         }

@@ -12,6 +12,7 @@ pub mod config_staging;
 pub mod config_store;
 mod custom;
 mod diagnosis_source;
+pub mod discovery;
 pub mod disruptions;
 pub mod drain;
 pub mod exec;
