@@ -6,6 +6,7 @@
 mod check;
 mod compare;
 mod converter;
+mod crd;
 mod host;
 mod json;
 mod kubeadm;

@@ -5,13 +5,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use api::Object;
+use api::apiregistration::v1::APIService;
+use api::meta::{APIResource, ListMeta, ObjectMeta};
 use http_client::ResponseLimits;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
+use keelson_host::cluster::discovery;
 use migration_protocol::{ApiResource, Collection};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::crd::Crd;
 use super::json::Json;
 
 pub const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
@@ -45,7 +50,7 @@ pub enum Consistency {
 
 #[derive(Deserialize)]
 struct Page {
-    metadata: Value,
+    metadata: ListMeta,
     items: Option<Vec<Box<RawValue>>>,
 }
 
@@ -64,28 +69,29 @@ pub fn is_built_in(resource: &ApiResource) -> bool {
 
 /// The resources that the API server stores itself, the custom ones last.
 pub async fn discover(api: &ApiClient) -> Result<Vec<ApiResource>> {
-    let services = api.list("/apis/apiregistration.k8s.io/v1/apiservices", "").await?;
-    let aggregated = services.iter().filter(|service| service["spec"]["service"].is_object());
-    let aggregated = BTreeSet::from_iter(aggregated.map(Json::name));
-    let definitions = api.list(CRDS_PATH, "").await?;
-    let custom = Vec::from_iter(definitions.iter().filter_map(custom_resource));
-    let custom_groups = BTreeSet::from_iter(definitions.iter().map(|crd| crd["spec"]["group"].text()));
+    let services: Vec<APIService> = api.list_objects("/apis/apiregistration.k8s.io/v1/apiservices").await?;
+    let is_aggregated = |service: &&APIService| service.spec.as_ref().is_some_and(|spec| spec.service.is_some());
+    let aggregated = BTreeSet::from_iter(services.iter().filter(is_aggregated).map(Object::name));
+    let definitions: Vec<Crd> = serde_json::from_value(Value::Array(api.list(CRDS_PATH, "").await?))
+        .with_context(|| format!("cannot read {CRDS}"))?;
+    let custom = Vec::from_iter(definitions.iter().filter_map(Crd::resource));
+    let custom_groups = BTreeSet::from_iter(definitions.iter().map(Crd::group));
 
-    let groups = api.get("/apis").await?;
+    let groups = discovery::groups(api.get("/apis").await?)?;
     let mut versions = vec![("", "v1")];
-    for group in groups["groups"].items() {
-        let name = group["name"].text();
+    for group in &groups {
+        let name = group.name.as_str();
         let has_built_in_resources = api::resources::all().iter().any(|info| info.group == name);
         if has_built_in_resources || !custom_groups.contains(name) {
-            let served = group["versions"].items().iter();
-            versions.extend(served.map(|version| (name, version["version"].text())));
+            versions.extend(group.versions.iter().map(|served| (name, served.version.as_str())));
         }
     }
     versions.retain(|(group, version)| !aggregated.contains(format!("{version}.{group}").as_str()));
 
     let mut resources: Vec<ApiResource> = Vec::new();
     for (group, version) in versions {
-        for resource in listable_resources(group, version, &api.get(&version_path(group, version)).await?) {
+        let entries = discovery::resources(api.get(&version_path(group, version)).await?)?;
+        for resource in listable_resources(group, version, entries) {
             // Versions are listed in the server's order of preference.
             match resources.iter_mut().find(|other| other.name() == resource.name()) {
                 Some(other) if !is_built_in(other) && is_built_in(&resource) => *other = resource,
@@ -106,35 +112,18 @@ fn version_path(group: &str, version: &str) -> String {
     }
 }
 
-fn listable_resources(group: &str, version: &str, document: &Value) -> Vec<ApiResource> {
-    let entries = document["resources"].items().iter();
+fn listable_resources(group: &str, version: &str, entries: Vec<APIResource>) -> Vec<ApiResource> {
     entries
-        .filter(|entry| entry["verbs"].items().iter().any(|verb| verb == "list"))
+        .into_iter()
+        .filter(|entry| entry.verbs.iter().any(|verb| verb == "list"))
         .map(|entry| ApiResource {
             group: group.to_owned(),
             version: version.to_owned(),
-            plural: entry["name"].text().to_owned(),
-            kind: entry["kind"].text().to_owned(),
+            plural: entry.name,
+            kind: entry.kind,
         })
         .filter(|resource| !SKIPPED_RESOURCES.contains(&resource.name().as_str()))
         .collect()
-}
-
-/// In its storage version if that is served, which needs the fewest conversions. `None` if it cannot be read.
-pub fn custom_resource(crd: &Value) -> Option<ApiResource> {
-    let served = crd["spec"]["versions"].items().iter();
-    let version = served
-        .filter(|version| version["served"] == true)
-        .min_by_key(|version| version["storage"] != true)?;
-    let mut conditions = crd["status"]["conditions"].items().iter();
-    let is_established =
-        conditions.any(|condition| condition["type"] == "Established" && condition["status"] == "True");
-    is_established.then(|| ApiResource {
-        group: crd["spec"]["group"].text().to_owned(),
-        version: version["name"].text().to_owned(),
-        plural: crd["spec"]["names"]["plural"].text().to_owned(),
-        kind: crd["spec"]["names"]["kind"].text().to_owned(),
-    })
 }
 
 impl Snapshot {
@@ -183,11 +172,20 @@ impl Snapshot {
         self.objects(name)?.into_iter().map(decode).collect()
     }
 
+    /// Like [`Self::typed_objects`], for a struct with only some of the kind's fields.
+    pub fn partial_objects<T: DeserializeOwned>(&self, name: &str) -> Result<Vec<T>> {
+        let decode = |object: Value| {
+            let subject = qualified_name(&object);
+            serde_json::from_value::<T>(object).with_context(|| format!("cannot read {name} {subject}"))
+        };
+        self.objects(name)?.into_iter().map(decode).collect()
+    }
+
     /// Removes the objects for which `is_unwanted` holds. It gets only their metadata.
-    pub fn remove(&mut self, is_unwanted: impl Fn(&ApiResource, &Value) -> bool) {
+    pub fn remove(&mut self, is_unwanted: impl Fn(&ApiResource, &ObjectMeta) -> bool) {
         #[derive(Deserialize, Default)]
         struct MetadataOnly {
-            metadata: Value,
+            metadata: ObjectMeta,
         }
         for Collection { resource, items } in &mut self.collections {
             items.retain(|item| {
@@ -235,8 +233,8 @@ async fn read_collection(
     loop {
         let page: Page = serde_json::from_slice(&api.read(&format!("{path}{query}")).await?)?;
         items.extend(page.items.into_iter().flatten());
-        match page.metadata["continue"].text() {
-            "" => return Ok((items, page.metadata["resourceVersion"].text().to_owned())),
+        match page.metadata.continue_.as_deref().unwrap_or_default() {
+            "" => return Ok((items, page.metadata.resource_version.unwrap_or_default())),
             token => query = format!("&continue={}", percent_encode(token)),
         }
     }
@@ -244,19 +242,23 @@ async fn read_collection(
 
 /// Whether an API server creates and deletes the object by itself, or it is of Keelson's own API, which means nothing to
 /// another control plane. Such an object is not copied.
-pub fn belongs_to_server(resource: &ApiResource, metadata: &Value) -> bool {
-    let has_label = |key: &str| metadata["labels"].get(key).is_some();
+pub fn belongs_to_server(resource: &ApiResource, metadata: &ObjectMeta) -> bool {
+    let has_label = |key: &str| metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(key));
     match (resource.group.as_str(), resource.plural.as_str()) {
         ("apiregistration.k8s.io", "apiservices") => has_label("kube-aggregator.kubernetes.io/automanaged"),
         ("coordination.k8s.io", "leases") => {
-            metadata["namespace"] == "kube-system" && has_label("apiserver.kubernetes.io/identity")
+            metadata.namespace.as_deref() == Some("kube-system") && has_label("apiserver.kubernetes.io/identity")
         }
         (OWN_GROUP, _) => true,
         ("apiextensions.k8s.io", "customresourcedefinitions") => {
-            let name = metadata["name"].text().split_once('.');
+            let name = metadata.name.as_deref().and_then(|name| name.split_once('.'));
             name.is_some_and(|(_, group)| group == OWN_GROUP)
         }
-        ("flowcontrol.apiserver.k8s.io", _) => metadata["annotations"]["apf.kubernetes.io/autoupdate-spec"] == "true",
+        ("flowcontrol.apiserver.k8s.io", _) => {
+            let annotations = metadata.annotations.as_ref();
+            let auto_update = annotations.and_then(|all| all.get("apf.kubernetes.io/autoupdate-spec"));
+            auto_update.is_some_and(|value| value == "true")
+        }
         _ => false,
     }
 }
@@ -285,25 +287,5 @@ mod tests {
         snapshot.remove(belongs_to_server);
         assert_eq!(snapshot.object_count(), 1);
         assert_eq!(snapshot.objects(CRDS).unwrap()[0].name(), "boats.example.keelson.dev");
-    }
-
-    #[test]
-    fn custom_resources_are_read_in_their_storage_version_if_it_is_served() {
-        for (versions, expected) in [
-            ([(true, false), (true, true)], Some("v2")),
-            ([(true, false), (false, true)], Some("v1")),
-            ([(false, false), (false, true)], None),
-        ] {
-            let versions = versions.iter().zip(["v1", "v2"]);
-            let versions = Value::from_iter(
-                versions.map(|((served, storage), name)| json!({"name": name, "served": served, "storage": storage})),
-            );
-            let crd = json!({
-                "spec": {"versions": versions},
-                "status": {"conditions": [{"type": "Established", "status": "True"}]},
-            });
-            let version = custom_resource(&crd).map(|resource| resource.version);
-            assert_eq!(version.as_deref(), expected);
-        }
     }
 }

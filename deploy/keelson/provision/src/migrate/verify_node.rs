@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use api::Object;
-use api::core::v1::Pod;
+use api::core::v1::{PersistentVolume, Pod};
 use keelson_host::cluster::api::ApiClient;
 use keelson_host::cluster::nodes;
 use keelson_host::cluster::rollout::retry;
@@ -26,11 +26,11 @@ pub async fn ensure_drained(api: &ApiClient, config: &ClusterConfig, node: &str,
     let read = async || {
         Ok((
             pods_on(api, node).await?,
-            api.list("/api/v1/persistentvolumes", "").await?,
+            api.list_objects::<PersistentVolume>("/api/v1/persistentvolumes")
+                .await?,
         ))
     };
     let (pods, volumes) = retry(API_TIMEOUT, read).await?;
-    let pods = Vec::from_iter(pods.iter().map(Pod::to_value));
     let mut report = Report::default();
     drains::check(config, direction, &pods, &volumes, &mut report);
     report.print();

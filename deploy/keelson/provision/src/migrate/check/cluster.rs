@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use api::Object as _;
-use api::core::v1::{Node, Service};
+use api::core::v1::{Container, Node, Pod, Service};
 use keelson_host::cluster::nodes::is_ready;
+use keelson_host::cluster::workloads::volumes;
 use keelson_host::config::ClusterConfig;
 use migration_protocol::{ImportIssue, ImportProblem};
-use serde_json::Value;
+use serde::Serialize;
 
-use super::super::json::Json;
+use super::super::crd::Crd;
 use super::super::kubeadm::static_pod::{CONTROL_PLANE_PODS, parse_flags};
 use super::super::kubeadm::translate::{add_feature_gate, add_feature_gates};
-use super::super::objects::{self, CRDS, qualified_name};
+use super::super::objects::{self, CRDS};
 use super::super::report::{Report, abbreviated};
 use super::Inventory;
 use super::restarts::is_control_plane_pod;
@@ -54,8 +55,8 @@ pub(super) fn check(inventory: &Inventory, report: &mut Report) -> Result<Cluste
     let snapshot = &inventory.snapshot;
     check_version("the API server", &inventory.version, report);
     inventory.nodes.iter().for_each(|node| check_node(node, report));
-    let definitions = snapshot.objects(CRDS)?;
-    for crd in definitions.iter().filter(|crd| objects::custom_resource(crd).is_none()) {
+    let definitions = snapshot.partial_objects::<Crd>(CRDS)?;
+    for crd in definitions.iter().filter(|crd| crd.resource().is_none()) {
         report.error(
             crd.name(),
             "its objects cannot be read; serve one of its versions, or delete it if its objects are no longer needed",
@@ -76,12 +77,7 @@ pub(super) fn check(inventory: &Inventory, report: &mut Report) -> Result<Cluste
         }
     }
     for volume in &inventory.volumes {
-        check_volume(
-            &format!("persistentvolume {}", volume.name()),
-            &volume["spec"],
-            "",
-            report,
-        );
+        check_volume(&format!("persistentvolume {}", volume.name()), &volume.spec, "", report);
     }
     for pod in inventory.pods.iter().filter(|pod| !is_control_plane_pod(pod)) {
         check_pod(pod, report);
@@ -161,11 +157,15 @@ fn check_node(node: &Node, report: &mut Report) {
     }
 }
 
-fn check_pod(pod: &Value, report: &mut Report) {
-    let subject = format!("pod {}", qualified_name(pod));
-    for volume in pod["spec"]["volumes"].items() {
+fn containers(pod: &Pod) -> &[Container] {
+    pod.spec.as_ref().map_or(&[], |spec| spec.containers.as_slice())
+}
+
+fn check_pod(pod: &Pod, report: &mut Report) {
+    let subject = format!("pod {}", pod.key());
+    for volume in volumes(pod) {
         check_volume(&subject, volume, UNSUPPORTED_INLINE_VOLUME_TYPES, report);
-        let path = volume["hostPath"]["path"].text();
+        let path = volume.host_path.as_ref().map_or("", |source| source.path.as_str());
         if path.starts_with("/etc/kubernetes/pki/etcd") || path.starts_with("/var/lib/etcd") {
             report.warning(
                 &subject,
@@ -173,8 +173,8 @@ fn check_pod(pod: &Value, report: &mut Report) {
             );
         }
     }
-    for container in pod["spec"]["containers"].items() {
-        let image = container["image"].text();
+    for container in containers(pod) {
+        let image = container.image.as_deref().unwrap_or_default();
         for (_, name, message, is_error) in ADD_ONS.into_iter().filter(|(part, ..)| image.contains(part)) {
             if is_error {
                 report.untranslatable(name, format!("it {message}"));
@@ -185,7 +185,9 @@ fn check_pod(pod: &Value, report: &mut Report) {
     }
 }
 
-fn check_volume(subject: &str, source: &Value, other_unsupported_types: &str, report: &mut Report) {
+fn check_volume(subject: &str, source: &impl Serialize, other_unsupported_types: &str, report: &mut Report) {
+    // The type of a volume is the name of the field that is set.
+    let source = serde_json::to_value(source).unwrap_or_default();
     let types = UNSUPPORTED_VOLUME_TYPES.split_whitespace();
     for name in types.chain(other_unsupported_types.split_whitespace()) {
         if source.get(name).is_some() {
@@ -202,8 +204,9 @@ fn feature_gates(inventory: &Inventory, report: &mut Report) -> ClusterConfig {
     let mut config = ClusterConfig::default();
     let daemons = inventory.pods.iter().filter(|pod| is_control_plane_pod(pod));
     for pod in daemons.filter(|pod| pod.name().starts_with("kube-")) {
-        let command = pod["spec"]["containers"][0]["command"].items();
-        add_feature_gates(&mut config, &parse_flags(command.iter().map(Json::text)), report);
+        let command = containers(pod).first().and_then(|first| first.command.as_deref());
+        let words = command.unwrap_or_default().iter().map(String::as_str);
+        add_feature_gates(&mut config, &parse_flags(words), report);
     }
     match &inventory.metrics {
         Ok(metrics) => enabled_alpha_gates(metrics).for_each(|name| add_feature_gate(&mut config, name, true, report)),
@@ -244,13 +247,14 @@ pub(super) fn check_import(issues: &[ImportIssue], report: &mut Report) {
 #[cfg(test)]
 mod tests {
     use api::core::v1::ConfigMap;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::super::super::objects::Snapshot;
     use super::*;
 
     fn errors(version: &str, pod_spec: Value, metrics: &str) -> Vec<String> {
         let kubeadm_config = json!({"metadata": {"namespace": "kube-system", "name": "kubeadm-config"}});
+        let pod = json!({"metadata": {"namespace": "a", "name": "b"}, "spec": pod_spec});
         let inventory = Inventory {
             version: version.into(),
             metrics: Ok(metrics.into()),
@@ -259,7 +263,7 @@ mod tests {
             config_maps: vec![ConfigMap::from_value(kubeadm_config).expect("a valid ConfigMap")],
             volumes: Vec::new(),
             nodes: Vec::new(),
-            pods: vec![json!({"metadata": {"namespace": "a", "name": "b"}, "spec": pod_spec})],
+            pods: vec![Pod::from_value(pod).expect("a valid Pod")],
         };
         let mut report = Report::default();
         check(&inventory, &mut report).expect("valid objects");

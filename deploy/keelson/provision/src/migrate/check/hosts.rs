@@ -14,12 +14,11 @@ use keelson_host::config::{ClusterConfig, Components, Host, HostRole, diff};
 use keelson_host::node::preflight::MIN_SYSTEMD_VERSION;
 use keelson_host::pki::CertificateInfo;
 
-use super::super::json::Json;
 use super::super::kubeadm::facts::KubeadmFacts;
 use super::super::kubeadm::translate::{self, COMPONENTS, KubeadmHost};
 use super::super::report::Report;
 use super::Inventory;
-use super::restarts::is_control_plane_pod;
+use super::restarts::{is_control_plane_pod, node_name};
 
 /// The first host switches the control plane while the other API servers are stopped. So that is the one that
 /// `servers` name, if any.
@@ -93,7 +92,7 @@ pub(super) fn check(
         check_host(host, facts, ca.as_ref(), report);
     }
     for pod in inventory.pods.iter().filter(|pod| is_control_plane_pod(pod)) {
-        let node = pod["spec"]["nodeName"].text();
+        let node = node_name(pod);
         if hosts.iter().any(|host| host.name == node && !host.is_control_plane()) {
             report.error(
                 node,

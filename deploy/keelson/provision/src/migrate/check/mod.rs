@@ -9,7 +9,7 @@ mod versions;
 use anyhow::{Result, ensure};
 use api::Object as _;
 use api::coordination::v1::Lease;
-use api::core::v1::{ConfigMap, Node};
+use api::core::v1::{ConfigMap, Node, PersistentVolume, Pod};
 use keelson_core::fleet::in_parallel;
 use keelson_core::fleet::remote::Remote;
 use keelson_host::cluster::api::ApiClient;
@@ -18,8 +18,8 @@ use keelson_host::config::{ClusterConfig, SshSettings, rules};
 use keelson_host::pki;
 use keelson_host::system::{block_on, output};
 use migration_protocol::ApiResource;
-use serde_json::Value;
 
+use super::crd::Crd;
 use super::host::ControlPlaneState;
 use super::kubeadm::facts::KubeadmFacts;
 use super::objects::{self, Consistency, Snapshot};
@@ -35,8 +35,8 @@ struct Inventory {
     snapshot: Snapshot,
     versions: Vec<versions::ServedVersions>,
     nodes: Vec<Node>,
-    pods: Vec<Value>,
-    volumes: Vec<Value>,
+    pods: Vec<Pod>,
+    volumes: Vec<PersistentVolume>,
     /// Only those in kube-system.
     config_maps: Vec<ConfigMap>,
 }
@@ -61,8 +61,8 @@ impl Inventory {
             metrics: metrics.map(|body| String::from_utf8_lossy(&body).into_owned()),
             versions: versions::read(&api, &snapshot).await?,
             nodes: snapshot.typed_objects("nodes")?,
-            pods: snapshot.objects("pods")?,
-            volumes: snapshot.objects("persistentvolumes")?,
+            pods: snapshot.typed_objects("pods")?,
+            volumes: snapshot.typed_objects("persistentvolumes")?,
             config_maps,
             snapshot,
         })
@@ -76,7 +76,8 @@ impl Inventory {
     fn check_objects(&self, config: &ClusterConfig, report: &mut Report) -> Result<()> {
         let issues = converter::check(&self.snapshot, config)?;
         cluster::check_import(&issues, report);
-        versions::check(&self.snapshot.objects(objects::CRDS)?, &self.versions, report)?;
+        let definitions = self.snapshot.partial_objects::<Crd>(objects::CRDS)?;
+        versions::check(&definitions, &self.versions, report)?;
         restarts::check(&self.snapshot, &self.pods, &issues, report)?;
         drains::check(config, Direction::ToKeelson, &self.pods, &self.volumes, report);
         Ok(())
@@ -176,11 +177,13 @@ pub async fn hosts_are_listed(api: &ApiClient, config: &ClusterConfig) -> Result
 pub async fn before_back(api: &ApiClient, config: &ClusterConfig) -> Result<()> {
     hosts_are_listed(api, config).await?;
     let mut report = Report::default();
-    let pods = api.list("/api/v1/pods", "").await?;
+    let pods = api.list_objects::<Pod>("/api/v1/pods").await?;
     restarts::check_static_pods(&pods, &mut report);
     let leases = api.list_objects::<Lease>("/apis/coordination.k8s.io/v1/leases").await?;
     restarts::check_leaders(&leases, &pods, &mut report);
-    let volumes = api.list("/api/v1/persistentvolumes", "").await?;
+    let volumes = api
+        .list_objects::<PersistentVolume>("/api/v1/persistentvolumes")
+        .await?;
     drains::check(config, Direction::ToKubeadm, &pods, &volumes, &mut report);
     report.print();
     Ok(())

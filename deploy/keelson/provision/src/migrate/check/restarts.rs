@@ -5,45 +5,81 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use api::Object as _;
 use api::coordination::v1::Lease;
-use keelson_host::cluster::workloads::MIRROR_ANNOTATION;
+use api::core::v1::Pod;
+use api::meta::ObjectMeta;
+use keelson_host::cluster::workloads::is_static;
 use migration_protocol::{ImportIssue, ImportProblem};
+use serde::Deserialize;
 use serde_json::Value;
 
-use super::super::json::Json;
 use super::super::kubeadm::static_pod::CONTROL_PLANE_PODS;
-use super::super::objects::{Snapshot, qualified_name};
+use super::super::objects::Snapshot;
 use super::super::report::{Finding, Report};
 
 /// How long a switch may close the API of an ordinary cluster.
 const CLOSED_API_SECONDS: u64 = 30;
 const MAX_HOST_NAME: usize = 63;
 
+/// A StatefulSet or a DaemonSet.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Workload {
+    metadata: ObjectMeta,
+    spec: WorkloadSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct WorkloadSpec {
+    /// JSON, because fields that Keelson's types lack are compared too.
+    template: Value,
+    update_strategy: UpdateStrategy,
+}
+
+#[derive(Default, Deserialize)]
+struct UpdateStrategy {
+    #[serde(rename = "type")]
+    type_: Option<String>,
+}
+
+/// A ControllerRevision.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Revision {
+    metadata: ObjectMeta,
+    /// Any controller may store anything here.
+    data: Value,
+}
+
+/// Empty if the pod is not scheduled.
+pub(super) fn node_name(pod: &Pod) -> &str {
+    let name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+    name.unwrap_or_default()
+}
+
 /// Whether it is one of kubeadm's own four, which Keelson replaces.
-pub fn is_control_plane_pod(pod: &Value) -> bool {
-    let node = pod["spec"]["nodeName"].text();
+pub fn is_control_plane_pod(pod: &Pod) -> bool {
+    let node = node_name(pod);
     let is_named = |name: &&str| pod.name() == format!("{name}-{node}");
     is_static(pod) && pod.namespace() == "kube-system" && CONTROL_PLANE_PODS.iter().any(is_named)
 }
 
-fn is_static(pod: &Value) -> bool {
-    !pod["metadata"]["annotations"][MIRROR_ANNOTATION].is_null()
+fn controller_uid(metadata: &ObjectMeta) -> Option<&str> {
+    let mut owners = metadata.owner_references.iter().flatten();
+    let controller = owners.find(|owner| owner.controller == Some(true))?;
+    Some(controller.uid.as_str())
 }
 
-fn controller(object: &Value) -> Option<&Value> {
-    let mut owners = object["metadata"]["ownerReferences"].items().iter();
-    owners.find(|owner| owner["controller"] == true)
-}
-
-pub(super) fn check_static_pods(pods: &[Value], report: &mut Report) {
+pub(super) fn check_static_pods(pods: &[Pod], report: &mut Report) {
     for pod in pods.iter().filter(|pod| is_static(pod) && !is_control_plane_pod(pod)) {
         let reason = "each kubelet gives a static pod another UID";
-        report.restarts.insert(Finding::new(qualified_name(pod), reason));
+        report.restarts.insert(Finding::new(pod.key().to_string(), reason));
     }
 }
 
 /// Most leaders exit when they cannot renew their Lease for two thirds of its duration.
-pub(super) fn check_leaders(leases: &[Lease], pods: &[Value], report: &mut Report) {
-    let mut pods_by_name: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
+pub(super) fn check_leaders(leases: &[Lease], pods: &[Pod], report: &mut Report) {
+    let mut pods_by_name: BTreeMap<&str, Vec<&Pod>> = BTreeMap::new();
     for pod in pods {
         pods_by_name.entry(pod.name()).or_default().push(pod);
     }
@@ -69,38 +105,40 @@ pub(super) fn check_leaders(leases: &[Lease], pods: &[Value], report: &mut Repor
             let name = lease.key();
             let reason =
                 format!("it holds the Lease {name}, so it may exit if the API is closed for {seconds} seconds");
-            report.restarts.insert(Finding::new(qualified_name(pod), reason));
+            report.restarts.insert(Finding::new(pod.key().to_string(), reason));
         }
     }
 }
 
-pub(super) fn check(snapshot: &Snapshot, pods: &[Value], issues: &[ImportIssue], report: &mut Report) -> Result<()> {
+pub(super) fn check(snapshot: &Snapshot, pods: &[Pod], issues: &[ImportIssue], report: &mut Report) -> Result<()> {
     check_static_pods(pods, report);
     check_leaders(
         &snapshot.typed_objects::<Lease>("leases.coordination.k8s.io")?,
         pods,
         report,
     );
-    let revisions = snapshot.objects("controllerrevisions.apps")?;
+    let revisions = snapshot.partial_objects::<Revision>("controllerrevisions.apps")?;
     // A Deployment compares its template with its ReplicaSets', which get the same defaults. Revisions get none.
     for resource in ["statefulsets.apps", "daemonsets.apps"] {
-        for workload in snapshot.objects(resource)? {
-            let name = qualified_name(&workload);
+        for Workload { metadata, spec } in snapshot.partial_objects::<Workload>(resource)? {
+            let namespace = metadata.namespace.as_deref().unwrap_or_default();
+            let name = format!("{namespace}/{}", metadata.name.as_deref().unwrap_or_default());
             let gets_defaults = issues.iter().any(|issue| {
                 issue.problem == ImportProblem::TemplateChanged && issue.resource == resource && issue.object == name
             });
-            let is_owned =
-                |object: &&Value| controller(object).is_some_and(|owner| owner["uid"] == workload["metadata"]["uid"]);
-            let template = without_empty_fields(&workload["spec"]["template"]);
-            let has_template =
-                |revision: &Value| without_empty_fields(&revision["data"]["spec"]["template"]) == template;
-            let has_revision = !gets_defaults && revisions.iter().filter(is_owned).any(has_template);
-            if has_revision || workload["spec"]["updateStrategy"]["type"] == "OnDelete" {
+            let uid = metadata.uid.as_deref().unwrap_or_default();
+            let is_owned = |dependent: &ObjectMeta| controller_uid(dependent) == Some(uid);
+            let template = without_empty_fields(&spec.template);
+            let has_template = |revision: &Revision| {
+                is_owned(&revision.metadata) && without_empty_fields(&revision.data["spec"]["template"]) == template
+            };
+            let has_revision = !gets_defaults && revisions.iter().any(has_template);
+            if has_revision || spec.update_strategy.type_.as_deref() == Some("OnDelete") {
                 continue;
             }
-            for pod in pods.iter().filter(is_owned) {
+            for pod in pods.iter().filter(|pod| is_owned(&pod.metadata)) {
                 let reason = format!("{resource} {name} will roll out, because its revision lacks newer defaults");
-                report.restarts.insert(Finding::new(qualified_name(pod), reason));
+                report.restarts.insert(Finding::new(pod.key().to_string(), reason));
             }
         }
     }
@@ -131,7 +169,8 @@ mod tests {
     #[test]
     fn leaders_with_short_leases_may_restart() {
         let pods = [("a", "db"), ("b", "db"), ("a", "db-operator-1")]
-            .map(|(namespace, name)| json!({"metadata": {"namespace": namespace, "name": name}}));
+            .map(|(namespace, name)| json!({"metadata": {"namespace": namespace, "name": name}}))
+            .map(|pod| Pod::from_value(pod).expect("a valid Pod"));
         for (namespace, holder, seconds, expected) in [
             ("a", "db-operator-1_0b4c-77", 15, "a/db-operator-1"),
             ("kube-system", "db-operator-1-external", 45, "a/db-operator-1"),
@@ -178,7 +217,8 @@ mod tests {
                 ),
             ]);
             let mut report = Report::default();
-            check(&snapshot, &[json!({"metadata": owned})], &issues, &mut report).expect("valid objects");
+            let pod = Pod::from_value(json!({"metadata": owned})).expect("a valid Pod");
+            check(&snapshot, &[pod], &issues, &mut report).expect("valid objects");
             assert_eq!(report.restarts.len(), expected, "{revision} {strategy}");
         }
     }

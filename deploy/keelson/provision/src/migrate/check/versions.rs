@@ -6,11 +6,10 @@
 use anyhow::Result;
 use keelson_host::cluster::api::ApiClient;
 use migration_protocol::ApiResource;
-use serde_json::Value;
 
 use super::super::compare::{self, CopyTarget};
-use super::super::json::Json;
-use super::super::objects::{self, CRDS, Consistency, Snapshot};
+use super::super::crd::Crd;
+use super::super::objects::{CRDS, Consistency, Snapshot};
 use super::super::report::{Report, abbreviated};
 
 /// The objects of one CustomResourceDefinition.
@@ -20,23 +19,17 @@ pub(super) struct ServedVersions {
     others: Vec<Snapshot>,
 }
 
-fn has_webhook(crd: &Value) -> bool {
-    crd["spec"]["conversion"]["strategy"] == "Webhook"
-}
-
-fn other_served_versions<'a>(crd: &'a Value, copied: &ApiResource) -> Vec<&'a str> {
-    let versions = crd["spec"]["versions"].items().iter();
-    versions
-        .filter(|version| version["served"] == true && version["name"] != copied.version.as_str())
-        .map(|version| version["name"].text())
+fn other_served_versions<'a>(crd: &'a Crd, copied: &ApiResource) -> Vec<&'a str> {
+    crd.served_versions()
+        .filter(|version| *version != copied.version)
         .collect()
 }
 
 /// The version that is copied, and then the others. Empty if there is nothing to compare.
 ///
 /// Does not trust `status.storedVersions`, which people edit without rewriting the objects.
-fn versions_to_read(crd: &Value) -> Vec<ApiResource> {
-    let Some(copied) = objects::custom_resource(crd).filter(|_| !has_webhook(crd)) else {
+fn versions_to_read(crd: &Crd) -> Vec<ApiResource> {
+    let Some(copied) = crd.resource().filter(|_| !crd.has_webhook()) else {
         return Vec::new();
     };
     let others = other_served_versions(crd, &copied).into_iter();
@@ -52,7 +45,7 @@ fn versions_to_read(crd: &Value) -> Vec<ApiResource> {
 
 pub(super) async fn read(api: &ApiClient, snapshot: &Snapshot) -> Result<Vec<ServedVersions>> {
     let mut served = Vec::new();
-    for crd in snapshot.objects(CRDS)? {
+    for crd in snapshot.partial_objects::<Crd>(CRDS)? {
         let all = Snapshot::read(api, &versions_to_read(&crd), Consistency::OneRevision).await?;
         let mut versions = all.collections.into_iter().map(|collection| Snapshot {
             collections: vec![collection],
@@ -65,7 +58,7 @@ pub(super) async fn read(api: &ApiClient, snapshot: &Snapshot) -> Result<Vec<Ser
     Ok(served)
 }
 
-pub(super) fn check(definitions: &[Value], served: &[ServedVersions], report: &mut Report) -> Result<()> {
+pub(super) fn check(definitions: &[Crd], served: &[ServedVersions], report: &mut Report) -> Result<()> {
     for ServedVersions { copied, others } in served {
         let resource = &copied.collections[0].resource;
         for other in others {
@@ -82,15 +75,15 @@ pub(super) fn check(definitions: &[Value], served: &[ServedVersions], report: &m
         }
     }
     for crd in definitions {
-        let Some(copied) = objects::custom_resource(crd) else {
+        let Some(copied) = crd.resource() else {
             continue;
         };
-        let compared = if has_webhook(crd) {
+        let compared = if crd.has_webhook() {
             Vec::new()
         } else {
             other_served_versions(crd, &copied)
         };
-        for stored in crd["status"]["storedVersions"].items().iter().map(Json::text) {
+        for stored in crd.stored_versions().iter().map(String::as_str) {
             if stored != copied.version && !compared.contains(&stored) {
                 let message = format!(
                     "objects stored as {stored} are copied as {}, and lose any field that the conversion drops",
@@ -105,11 +98,15 @@ pub(super) fn check(definitions: &[Value], served: &[ServedVersions], report: &m
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
     const BOATS: &str = "boats.example.com";
+
+    fn decode(crd: Value) -> Crd {
+        serde_json::from_value(crd).expect("a valid CustomResourceDefinition")
+    }
 
     fn definition(strategy: &str, is_old_served: bool) -> Value {
         json!({
@@ -136,7 +133,7 @@ mod tests {
         let served = [ServedVersions { copied, others }];
 
         let mut report = Report::default();
-        check(&[definition("None", true)], &served, &mut report).unwrap();
+        check(&[decode(definition("None", true))], &served, &mut report).unwrap();
         let errors = Vec::from_iter(&report.errors);
         assert_eq!((errors.len(), report.warnings.len()), (1, 0), "{report:?}");
         assert_eq!(errors[0].subject, BOATS);
@@ -147,7 +144,7 @@ mod tests {
         );
 
         let mut report = Report::ignoring(&[BOATS.to_owned()]);
-        check(&[definition("None", true)], &served, &mut report).unwrap();
+        check(&[decode(definition("None", true))], &served, &mut report).unwrap();
         assert_eq!((report.errors.len(), report.warnings.len()), (0, 1));
     }
 
@@ -155,19 +152,25 @@ mod tests {
     fn stored_version_that_cannot_be_compared_is_a_warning() {
         for (strategy, is_served, warnings) in [("None", true, 0), ("None", false, 1), ("Webhook", true, 1)] {
             let mut report = Report::default();
-            check(&[definition(strategy, is_served)], &[], &mut report).unwrap();
+            check(&[decode(definition(strategy, is_served))], &[], &mut report).unwrap();
             assert_eq!(report.warnings.len(), warnings, "{strategy} {is_served}");
         }
     }
 
     #[test]
     fn each_version_is_listed_once() {
-        let names = |crd: &Value| Vec::from_iter(versions_to_read(crd).into_iter().map(|resource| resource.version));
+        let names = |crd: Value| {
+            Vec::from_iter(
+                versions_to_read(&decode(crd))
+                    .into_iter()
+                    .map(|resource| resource.version),
+            )
+        };
         let mut crd = definition("None", true);
         let versions = crd["spec"]["versions"].as_array_mut().unwrap();
         versions.push(json!({"name": "v2", "served": true}));
-        assert_eq!(names(&crd), ["v1", "v1alpha1", "v2"]);
-        assert!(names(&definition("None", false)).is_empty());
-        assert!(names(&definition("Webhook", true)).is_empty());
+        assert_eq!(names(crd), ["v1", "v1alpha1", "v2"]);
+        assert!(names(definition("None", false)).is_empty());
+        assert!(names(definition("Webhook", true)).is_empty());
     }
 }

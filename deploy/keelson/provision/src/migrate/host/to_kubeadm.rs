@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use api::meta::ObjectMeta;
 use keelson_api::names::PROXY_HEARTBEAT_PREFIX;
 use keelson_commands::member::MembershipClient;
 use keelson_commands::{backup, reset};
@@ -18,12 +19,10 @@ use keelson_host::node::{files, services, units};
 use keelson_host::pki::CertificateInfo;
 use keelson_host::system::{block_on, output};
 use migration_protocol::ApiResource;
-use serde_json::Value;
 use time::OffsetDateTime;
 
 use super::super::compare::{self, CopyTarget};
 use super::super::converter;
-use super::super::json::Json;
 use super::super::kubeadm::static_pod::{CONTROL_PLANE_PODS, ETCD};
 use super::super::kubeadm::translate::COMPONENTS;
 use super::super::objects::{self, Consistency, Snapshot};
@@ -91,8 +90,8 @@ async fn supported_resources(
     let mut lost = Snapshot::read(api, &unsupported, Consistency::Latest).await?;
     // Versions without these kinds keep the addresses of Services in another form, which they rebuild.
     lost.remove(|resource, metadata| {
-        let is_allocation =
-            resource.plural == "ipaddresses" || (resource.plural == "servicecidrs" && metadata["name"] == "kubernetes");
+        let is_allocation = resource.plural == "ipaddresses"
+            || (resource.plural == "servicecidrs" && metadata.name.as_deref() == Some("kubernetes"));
         is_allocation || belongs_to_keelson(resource, metadata)
     });
     lost.collections.retain(|collection| !collection.items.is_empty());
@@ -106,13 +105,16 @@ async fn supported_resources(
 }
 
 /// The objects that only Keelson's own daemons and commands use.
-fn belongs_to_keelson(resource: &ApiResource, metadata: &Value) -> bool {
-    let (name, is_system) = (metadata["name"].text(), metadata["namespace"] == "kube-system");
+fn belongs_to_keelson(resource: &ApiResource, metadata: &ObjectMeta) -> bool {
+    let name = metadata.name.as_deref().unwrap_or_default();
+    let namespace = metadata.namespace.as_deref();
+    let is_system = namespace == Some("kube-system");
     let is_own = match (resource.group.as_str(), resource.plural.as_str()) {
         ("rbac.authorization.k8s.io", _) => {
             // The bindings of administrators and users stay, so that their kubeconfigs keep working.
-            let is_default = metadata["labels"].get("kubernetes.io/bootstrapping").is_some();
-            let is_in_scope = is_system || metadata["namespace"].is_null() || metadata["namespace"] == "default";
+            let labels = metadata.labels.as_ref();
+            let is_default = labels.is_some_and(|labels| labels.contains_key("kubernetes.io/bootstrapping"));
+            let is_in_scope = is_system || matches!(namespace, None | Some("default"));
             is_in_scope && (name.starts_with("keelson:config") || is_default && name.starts_with("keelson:"))
         }
         ("", "secrets") => is_system && name.starts_with("keelson-config"),

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use serde::Deserialize;
 use serde_json::Value;
-
-use super::super::json::Json;
 
 pub const MANIFESTS_DIR: &str = "/etc/kubernetes/manifests";
 pub const ETCD: &str = "etcd";
@@ -18,40 +17,90 @@ pub type Flags = BTreeMap<String, String>;
 
 pub struct StaticPod {
     pub flags: Flags,
-    spec: Value,
+    spec: Spec,
+}
+
+/// Only the fields that are read, so that the others cannot fail the decoding of a manifest that a person has edited.
+#[derive(Deserialize)]
+struct Spec {
+    containers: Option<Vec<Container>>,
+    volumes: Option<Vec<Volume>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Container {
+    command: Option<Vec<String>>,
+    args: Option<Vec<String>>,
+    env: Option<Vec<Variable>>,
+    volume_mounts: Option<Vec<Mount>>,
+}
+
+#[derive(Deserialize)]
+struct Variable {
+    name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Mount {
+    name: String,
+    mount_path: String,
+    sub_path: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Volume {
+    name: String,
+    host_path: Option<HostPath>,
+}
+
+#[derive(Deserialize)]
+struct HostPath {
+    path: String,
+}
+
+impl Spec {
+    fn containers(&self) -> &[Container] {
+        self.containers.as_deref().unwrap_or_default()
+    }
 }
 
 impl StaticPod {
     pub fn parse(text: &str) -> Result<Self> {
         let mut pod: Value = serde_saphyr::from_str(text).ok().context("it is not valid YAML")?;
         let spec = pod.get_mut("spec").context("it is not a pod")?.take();
-        let container = &spec["containers"][0];
-        let words = container["command"].items().iter().chain(container["args"].items());
-        Ok(Self {
-            flags: parse_flags(words.map(Json::text)),
-            spec,
-        })
+        let spec: Spec = serde_json::from_value(spec).ok().context("it is not a pod")?;
+        let container = spec.containers().first().into_iter();
+        let words = container.flat_map(|first| first.command.iter().chain(&first.args).flatten());
+        let flags = parse_flags(words.map(String::as_str));
+        Ok(Self { flags, spec })
     }
 
     pub fn container_count(&self) -> usize {
-        self.spec["containers"].items().len()
+        self.spec.containers().len()
     }
 
     pub fn environment(&self) -> impl Iterator<Item = &str> {
-        let variables = self.spec["containers"][0]["env"].items().iter();
-        variables.map(|variable| variable["name"].text())
+        let variables = self.spec.containers().first().and_then(|first| first.env.as_deref());
+        variables
+            .unwrap_or_default()
+            .iter()
+            .map(|variable| variable.name.as_str())
     }
 
     /// Where the host has a path of the container.
     pub fn host_path(&self, path: &str) -> Option<String> {
-        let mounts = self.spec["containers"][0]["volumeMounts"].items().iter();
+        let mounts = self.spec.containers().first()?.volume_mounts.iter().flatten();
         let mount = mounts
-            .filter(|mount| Path::new(path).starts_with(mount["mountPath"].text()))
-            .max_by_key(|mount| mount["mountPath"].text().len())?;
-        let mut volumes = self.spec["volumes"].items().iter();
-        let source = volumes.find(|volume| volume["name"] == mount["name"])?["hostPath"]["path"].as_str()?;
-        let rest = Path::new(path).strip_prefix(mount["mountPath"].text()).ok()?;
-        let parts = [source.trim_end_matches('/'), mount["subPath"].text(), rest.to_str()?];
+            .filter(|mount| Path::new(path).starts_with(&mount.mount_path))
+            .max_by_key(|mount| mount.mount_path.len())?;
+        let mut volumes = self.spec.volumes.iter().flatten();
+        let source = volumes.find(|volume| volume.name == mount.name)?.host_path.as_ref()?;
+        let rest = Path::new(path).strip_prefix(&mount.mount_path).ok()?;
+        let sub_path = mount.sub_path.as_deref().unwrap_or_default();
+        let parts = [source.path.trim_end_matches('/'), sub_path, rest.to_str()?];
         Some(Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("/"))
     }
 
