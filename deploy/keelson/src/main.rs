@@ -167,7 +167,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            output::error(format_args!("keelson: {error:#}"));
+            output::error(format_args!("{}{error:#}", output::ERROR_PREFIX));
             ExitCode::FAILURE
         }
     }

@@ -8,6 +8,9 @@ use anyhow::{Result, ensure};
 
 use super::report;
 
+/// Starts the line with which a failed `keelson` ends. Other `keelson` processes, also of other releases, look for it.
+pub const ERROR_PREFIX: &str = "keelson: ";
+
 /// Prints one line. A closed stdout is ignored.
 pub fn line(text: impl Display) {
     if report::is_json() {

@@ -146,7 +146,10 @@ pub(super) fn run_service() -> Result<()> {
     BACKUP_TIMER.install()?;
     if host::run("systemctl", &["start", SERVICE]).is_err() {
         let log = host::run("journalctl", &["--output=cat", "--lines=20", "--unit", SERVICE]).unwrap_or_default();
-        let cause = log.lines().rev().find_map(|line| line.strip_prefix("keelson: "));
+        let cause = log
+            .lines()
+            .rev()
+            .find_map(|line| line.strip_prefix(output::ERROR_PREFIX));
         bail!(
             "the backup failed: {} (see `journalctl -u {SERVICE}`)",
             cause.unwrap_or("no error was logged")

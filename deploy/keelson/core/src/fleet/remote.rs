@@ -16,6 +16,7 @@ use keelson_host::cluster::workloads::WorkloadsFlag;
 use keelson_host::config::{ClusterConfig, Host, SshSettings};
 use keelson_host::node;
 pub use keelson_host::node::upgrade_job::STAGE_DIR;
+use keelson_host::system::output::ERROR_PREFIX;
 
 /// Names the step that has begun but not finished.
 const STEP_FILE: &str = "/var/lib/keelson/apply/step";
@@ -154,7 +155,7 @@ impl Remote {
     fn failure(&self, output: &Output) -> anyhow::Error {
         let name = &self.name;
         let error = String::from_utf8_lossy(&output.stderr);
-        let error = error.trim().trim_start_matches("keelson: ");
+        let error = error.trim().trim_start_matches(ERROR_PREFIX);
         let is_prompt = error.contains("Permission denied") || error.contains("Host key");
         match output.status.code() {
             Some(SSH_FAILED) if is_prompt => {
