@@ -66,7 +66,7 @@ pub async fn describe(api: &ApiClient, report: &Report) -> String {
                         .lines()
                         .map(|line| format!("    | {line}")),
                 ),
-                Err(error) => lines.push(format!("    cannot read it: {error}")),
+                Err(error) => lines.push(format!("    cannot read it: {error:#}")),
             }
         }
         lines.push(String::new());
