@@ -13,6 +13,7 @@ use keelson_host::system::output;
 use serde_json::json;
 use volume_planning::moves::{ClusterObjects, PlannedMove};
 
+use super::format::untrusted;
 use super::operation::{Followed, POLL_INTERVAL, TTL_SECONDS};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -149,12 +150,14 @@ pub(super) async fn cancel(api: &ApiClient, mut followed: VolumeMove) -> Result<
 
 /// The current step, and its progress if it has any.
 fn describe(summary: &Summary) -> (String, String) {
+    // The message can quote a node.
+    let message = untrusted(&summary.message);
     if summary.is_blocked() {
-        return (format!("waiting: {}", summary.message), String::new());
+        return (format!("waiting: {message}"), String::new());
     }
     let progress = summary.progress.filter(|progress| progress.total_bytes >> 20 > 0);
     let detail = progress.map(|it| format!(": {} of {} MiB", it.bytes_done >> 20, it.total_bytes >> 20));
-    (summary.message.clone(), detail.unwrap_or_default())
+    (message, detail.unwrap_or_default())
 }
 
 /// Prints each new step at once, and its progress at intervals.
@@ -183,6 +186,15 @@ impl ProgressPrinter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn step_is_described_without_a_nodes_control_characters() {
+        for (phase, expected) in [("Pending", "full [2J forged"), ("Running", "waiting: full [2J forged")] {
+            let summary = json!({"phase": phase, "message": "full\x1b[2J\nforged"});
+            let summary: Summary = serde_json::from_value(summary).unwrap();
+            assert_eq!(describe(&summary).0, expected);
+        }
+    }
 
     #[test]
     fn step_is_described_with_its_progress_or_as_waiting() {
