@@ -67,7 +67,7 @@ pub fn invocations(machine: &Machine) -> [String; 6] {
 }
 
 /// Hosts with the addresses 10.0.0.1 and 10.0.0.2, and fd00::1 and fd00::2.
-fn two_hosts(label: &str) -> (tempfile::TempDir, Machine, Machine) {
+fn dual_stack_hosts(label: &str) -> (tempfile::TempDir, Machine, Machine) {
     let (directory, one, two) = two_connected_hosts(label, ["10.0.0.1", "10.0.0.2"]);
     traffic::copy_sample(directory.path());
     run(
@@ -118,7 +118,7 @@ fn fetch(server: &Machine, host: &str) {
 
 #[test]
 fn dual_stack_cluster_follows_the_manual() {
-    let (directory, one, two) = two_hosts("dual");
+    let (directory, one, two) = dual_stack_hosts("dual");
     let (files, commands) = examples(PAGE);
     let (create, change) = commands.split_at(2);
     let write = |text: &str| one.write("cluster.yaml", text.as_bytes());
@@ -291,7 +291,7 @@ fn only_administrators_change_it(one: &Machine, two: &Machine) {
 
 #[test]
 fn ipv6_cluster_runs_with_the_hardened_profile() {
-    let (_directory, one, two) = two_hosts("six");
+    let (_directory, one, two) = dual_stack_hosts("six");
     for machine in [&one, &two] {
         run(machine, "ip -4 address flush dev host0");
     }
@@ -346,7 +346,7 @@ fn ipv6_cluster_runs_with_the_hardened_profile() {
 
 #[test]
 fn components_are_off_from_the_start_and_can_be_switched() {
-    let (_directory, one, two) = two_hosts("parts");
+    let (_directory, one, two) = dual_stack_hosts("parts");
     let write = |text: &str| one.write("cluster.yaml", format!("{HEADER}{text}").as_bytes());
     let off = format!(
         "{}  dns: false\n  gateway: false\n  defaultStorageClass: false\n  console: false\n",
@@ -412,7 +412,7 @@ fn components_are_off_from_the_start_and_can_be_switched() {
 
 #[test]
 fn cluster_without_a_configuration_is_adopted() {
-    let (_directory, one, _two) = two_hosts("adopt");
+    let (_directory, one, _two) = dual_stack_hosts("adopt");
     run(&one, "keelson init");
     // What an earlier release and its operator leave behind.
     run(&one, "systemctl disable --now keelson-config; rm -r /etc/kubernetes/applied /etc/systemd/system/keelson-config.service

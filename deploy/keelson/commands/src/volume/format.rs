@@ -25,6 +25,15 @@ pub(super) fn age(time: Timestamp, now: Timestamp) -> String {
     format!("{} old", output::time_span(seconds.max(0)))
 }
 
+/// For a cell of a table, such as `3d`.
+pub(super) fn short_age(time: Timestamp, now: Timestamp) -> String {
+    match now.duration_since(time).as_mins().max(0) {
+        minutes @ ..120 => format!("{minutes}m"),
+        minutes @ ..2880 => format!("{}h", minutes / 60),
+        minutes => format!("{}d", minutes / 1440),
+    }
+}
+
 pub(super) fn progress(progress: Progress) -> String {
     if progress.total_bytes == 0 {
         return "preparing".to_owned();

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use keelson_host::cluster::api::{ApiClient, status_code};
 use keelson_host::system::{output, report};
 
-use super::format::size;
+use super::format::{short_age, size};
 use crate::why::problems;
 
 const HEADINGS: [&str; 6] = ["CLAIM", "NODE", "SIZE", "USED", "LAST GOOD BACKUP", "STATE"];
@@ -148,9 +148,13 @@ fn row(volume: &VolumeSummary, now: Timestamp) -> [String; HEADINGS.len()] {
         None => "-".to_owned(),
     };
     let backup = match (volume.backups_enabled, volume.last_good_backup) {
-        (true, Some(time)) => format!("{} ago, {}", age(time, now), size(volume.backup_bytes.unwrap_or(0))),
+        (true, Some(time)) => format!(
+            "{} ago, {}",
+            short_age(time, now),
+            size(volume.backup_bytes.unwrap_or(0))
+        ),
         (true, None) => "none yet".to_owned(),
-        (false, Some(time)) => format!("not backed up for {}", age(time, now)),
+        (false, Some(time)) => format!("not backed up for {}", short_age(time, now)),
         (false, None) => "not backed up".to_owned(),
     };
     let mut states: Vec<&str> = volume.states.iter().map(|state| state.text.as_str()).collect();
@@ -165,14 +169,6 @@ fn row(volume: &VolumeSummary, now: Timestamp) -> [String; HEADINGS.len()] {
         backup,
         states.join(", "),
     ]
-}
-
-fn age(time: Timestamp, now: Timestamp) -> String {
-    match now.duration_since(time).as_mins().max(0) {
-        minutes @ ..120 => format!("{minutes}m"),
-        minutes @ ..2880 => format!("{}h", minutes / 60),
-        minutes => format!("{}d", minutes / 1440),
-    }
 }
 
 #[cfg(test)]
@@ -191,7 +187,7 @@ mod tests {
         }
         for (seconds, expected) in [(-600, "0m"), (7199, "119m"), (7200, "2h"), (3 * 86400, "3d")] {
             let now = Timestamp::from_second(seconds).unwrap();
-            assert_eq!(age(Timestamp::UNIX_EPOCH, now), expected);
+            assert_eq!(short_age(Timestamp::UNIX_EPOCH, now), expected);
         }
     }
 }
