@@ -220,7 +220,7 @@ fn detect_settings(config: &DocumentMut, defaults: &DocumentMut, cgroups: Cgroup
         vec![shared, packaged]
     } else if let Err(error) = cni_links::create(&support.plugins, shared.as_ref()) {
         output::line(format_args!(
-            "warning: containerd will not use CNI plugins in {shared}: {error:#}"
+            "warning: containerd will not use CNI plugins in {shared}: {error}"
         ));
         vec![packaged]
     } else {
