@@ -69,9 +69,12 @@ pub fn is_built_in(resource: &ApiResource) -> bool {
 
 /// The resources that the API server stores itself, the custom ones last.
 pub async fn discover(api: &ApiClient) -> Result<Vec<ApiResource>> {
-    let services: Vec<APIService> = api.list_objects("/apis/apiregistration.k8s.io/v1/apiservices").await?;
+    let services = api.list("/apis/apiregistration.k8s.io/v1/apiservices", "").await?;
+    let services: Vec<APIService> =
+        serde_json::from_value(Value::Array(services)).context("cannot read the APIServices")?;
     let is_aggregated = |service: &&APIService| service.spec.as_ref().is_some_and(|spec| spec.service.is_some());
-    let aggregated = BTreeSet::from_iter(services.iter().filter(is_aggregated).map(Object::name));
+    let aggregated = services.iter().filter(is_aggregated);
+    let aggregated = BTreeSet::from_iter(aggregated.filter_map(|service| service.metadata.name.as_deref()));
     let definitions: Vec<Crd> = serde_json::from_value(Value::Array(api.list(CRDS_PATH, "").await?))
         .with_context(|| format!("cannot read {CRDS}"))?;
     let custom = Vec::from_iter(definitions.iter().filter_map(Crd::resource));

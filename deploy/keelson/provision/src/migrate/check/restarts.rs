@@ -73,7 +73,7 @@ fn controller_uid(metadata: &ObjectMeta) -> Option<&str> {
 pub(super) fn check_static_pods(pods: &[Pod], report: &mut Report) {
     for pod in pods.iter().filter(|pod| is_static(pod) && !is_control_plane_pod(pod)) {
         let reason = "each kubelet gives a static pod another UID";
-        report.restarts.insert(Finding::new(pod.key().to_string(), reason));
+        report.restarts.insert(Finding::new(pod.key(), reason));
     }
 }
 
@@ -105,7 +105,7 @@ pub(super) fn check_leaders(leases: &[Lease], pods: &[Pod], report: &mut Report)
             let name = lease.key();
             let reason =
                 format!("it holds the Lease {name}, so it may exit if the API is closed for {seconds} seconds");
-            report.restarts.insert(Finding::new(pod.key().to_string(), reason));
+            report.restarts.insert(Finding::new(pod.key(), reason));
         }
     }
 }
@@ -138,7 +138,7 @@ pub(super) fn check(snapshot: &Snapshot, pods: &[Pod], issues: &[ImportIssue], r
             }
             for pod in pods.iter().filter(|pod| is_owned(&pod.metadata)) {
                 let reason = format!("{resource} {name} will roll out, because its revision lacks newer defaults");
-                report.restarts.insert(Finding::new(pod.key().to_string(), reason));
+                report.restarts.insert(Finding::new(pod.key(), reason));
             }
         }
     }

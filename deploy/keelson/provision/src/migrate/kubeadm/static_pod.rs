@@ -33,7 +33,7 @@ struct Container {
     command: Option<Vec<String>>,
     args: Option<Vec<String>>,
     env: Option<Vec<Variable>>,
-    volume_mounts: Option<Vec<Mount>>,
+    volume_mounts: Option<Vec<VolumeMount>>,
 }
 
 #[derive(Deserialize)]
@@ -43,7 +43,7 @@ struct Variable {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Mount {
+struct VolumeMount {
     name: String,
     mount_path: String,
     sub_path: Option<String>,
