@@ -79,6 +79,7 @@ async fn probe_server(server: &str, path: &str, shown: &CaProbe, caller: &CaProb
     match api.at_daemon(server).read(path).await {
         Ok(_) => ProbeResult::Allowed,
         Err(error) if api::status_code(&error).is_none() => ProbeResult::None,
+        // The status code cannot tell: a kubelet that admits anonymous requests also denies them with 403.
         Err(error) if error.to_string().contains(PROBE_USER) => ProbeResult::Authenticated,
         Err(_) => ProbeResult::Unauthenticated,
     }
