@@ -198,7 +198,11 @@ impl GatewayReconciler {
     /// Each gateway reports its own failures, because the cause may be its node's network.
     fn report_unreachable_backend(&self, service: &api::ObjectKey, endpoint: std::net::SocketAddr, error: &str) {
         if let Some(service) = self.caches.services.get(service) {
-            let message = format!("Cannot connect to {endpoint} from node {}: {error}", self.host);
+            let message = format!(
+                "Cannot {} {endpoint} from node {}: {error}",
+                api::messages::CONNECT_TO,
+                self.host
+            );
             self.events
                 .event(&*service, EventType::Warning, "BackendUnreachable", message);
         }

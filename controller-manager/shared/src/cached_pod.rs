@@ -130,11 +130,8 @@ fn named_ports(spec: &PodSpec) -> Box<[NamedPort]> {
 
 fn claims(pod: &str, spec: &PodSpec) -> Box<[PodVolumeClaim]> {
     let claims = spec.volumes.iter().flatten().filter_map(|volume| {
-        let (name, is_ephemeral) = match (&volume.persistent_volume_claim, &volume.ephemeral) {
-            (Some(claim), _) => (claim.claim_name.clone(), false),
-            (None, Some(_)) => (format!("{pod}-{}", volume.name), true),
-            (None, None) => return None,
-        };
+        let name = api::pod_volumes::claim_name(pod, volume)?;
+        let is_ephemeral = volume.persistent_volume_claim.is_none();
         Some(PodVolumeClaim { name, is_ephemeral })
     });
     claims.collect()

@@ -18,7 +18,7 @@ fn claim(pod: &CachedPod, volume: &Volume) -> Option<PersistentVolumeClaim> {
     let metadata = template.metadata.clone().unwrap_or_default();
     Some(PersistentVolumeClaim {
         metadata: ObjectMeta {
-            name: Some(format!("{}-{}", pod.name(), volume.name)),
+            name: Some(api::pod_volumes::ephemeral_claim_name(pod.name(), &volume.name)),
             namespace: Some(pod.namespace().to_owned()),
             labels: metadata.labels,
             annotations: metadata.annotations,

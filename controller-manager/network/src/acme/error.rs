@@ -2,7 +2,7 @@
 
 use jiff::SignedDuration;
 
-use super::http::error_chain;
+use daemon::error_chain;
 
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]

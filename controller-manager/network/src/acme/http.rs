@@ -1,12 +1,12 @@
 //! HTTP client for the CA and the DNS provider.
 
-use std::fmt::Write as _;
 use std::pin::Pin;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use daemon::error_chain;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Full};
 use http_client::proxy::ProxyConnector;
@@ -140,19 +140,4 @@ pub(crate) fn retry_after(response: &http::Response<Bytes>, now: Timestamp) -> O
         Ok(seconds) => Some(SignedDuration::from_secs(seconds)),
         Err(_) => Some(now.duration_until(jiff::fmt::rfc2822::parse(text).ok()?.timestamp())),
     }
-}
-
-/// Formats an error with its causes.
-pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let more = error.to_string();
-        if !text.contains(&more) {
-            // Writing to a String cannot fail.
-            let _ = write!(text, ": {more}");
-        }
-        cause = error.source();
-    }
-    text
 }

@@ -529,7 +529,7 @@ impl AcmeController {
             let written = self
                 .patch_config_map(CHALLENGES_CONFIG_MAP, &json!({"data": data}))
                 .await;
-            written.map_err(|error| http::error_chain(&error))?;
+            written.map_err(|error| daemon::error_chain(&error))?;
         }
         if is_shown && !proofs.is_empty() {
             let wait = match method {

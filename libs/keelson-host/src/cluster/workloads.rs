@@ -23,15 +23,8 @@ pub const OVERRIDE_ADVICE: &str = "if that is intended or unrelated, add --ignor
 
 /// The PersistentVolumeClaims of a pod, including those of its ephemeral volumes.
 pub fn claim_names(pod: &Pod) -> Vec<String> {
-    let mut names = Vec::new();
-    for volume in volumes(pod) {
-        if let Some(source) = &volume.persistent_volume_claim {
-            names.push(source.claim_name.clone());
-        } else if volume.ephemeral.is_some() {
-            names.push(format!("{}-{}", pod.name(), volume.name));
-        }
-    }
-    names
+    let name = |volume| api::pod_volumes::claim_name(pod.name(), volume);
+    volumes(pod).iter().filter_map(name).collect()
 }
 
 pub fn volumes(pod: &Pod) -> &[Volume] {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail, ensure};
 use api::core::v1::{Node, PersistentVolume, Pod};
 use api::labels::Selector;
+use api::pod_volumes::ephemeral_claim_name;
 use api::policy::v1::PodDisruptionBudget;
 use api::{Object as _, ObjectKey};
 use keelson_api::names::{LOCAL_PROVISIONER, MOVES_VOLUMES_ANNOTATION, VOLUME_NODE_LABEL};
@@ -92,7 +93,8 @@ pub(crate) fn claims_of(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
 fn has_ephemeral_claim(pod: &Pod, claim: &ObjectKey) -> bool {
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     pod.namespace() == claim.namespace
-        && volumes.any(|volume| volume.ephemeral.is_some() && claim.name == format!("{}-{}", pod.name(), volume.name))
+        && volumes
+            .any(|volume| volume.ephemeral.is_some() && claim.name == ephemeral_claim_name(pod.name(), &volume.name))
 }
 
 /// One move for each set of these volumes that pods tie together. Volumes on the target need none.
