@@ -384,7 +384,7 @@ mod tests {
         let conditions = parents[1]["conditions"].as_array().unwrap();
         let seen: Vec<_> = conditions
             .iter()
-            .map(|one| (one["type"].as_str().unwrap(), one.last_transition_time))
+            .map(|one| (one["type"].as_str().unwrap(), one["lastTransitionTime"].as_str()))
             .collect();
         assert_eq!(
             seen,

@@ -1,8 +1,7 @@
 //! Why an order failed.
 
-use jiff::SignedDuration;
-
 use daemon::error_chain;
+use jiff::SignedDuration;
 
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
