@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::At as _;
 use api::labels::Selector;
 use keelson_api::namespace_restore::NamespaceRestoreSpec;
 use keelson_host::system::output::single_line;
@@ -52,12 +51,15 @@ pub(super) fn select(
     };
 
     // Without its claim, a StatefulSet would create an empty one, which no later restore fills.
-    let mut workloads = Vec::from_iter(headers.iter().zip(&objects));
-    workloads.retain(|(header, object)| object.at("/spec").is_some() && is_selected(header));
+    let mut users = ClaimUsers::default();
+    for (header, object) in headers.iter().zip(&objects) {
+        if is_selected(header) {
+            users.add(header, object);
+        }
+    }
     let mut used_claims = BTreeSet::new();
     for claim in headers.iter().filter(|it| it.group_kind() == CLAIM && !is_selected(it)) {
-        let mut users = workloads.iter();
-        let Some((user, _)) = users.find(|(header, object)| uses_claim(header, object, claim.name())) else {
+        let Some(user) = users.user_of(claim.name()) else {
             continue;
         };
         if excluded.contains(&CLAIM) {
@@ -142,15 +144,36 @@ fn is_called(name: &str, (group, kind): (&str, &str), discovery: &Discovery) -> 
     resource == kind || (!resource.is_empty() && names.any(|other| other == resource))
 }
 
-/// A StatefulSet also counts for the replicas that it was scaled down from.
-fn uses_claim(header: &Header, object: &Value, claim: &str) -> bool {
-    let is_mounted = |(_, volume): &(String, &Value)| volume["persistentVolumeClaim"]["claimName"] == claim;
-    let is_instance = |(_, template): &(String, &Value)| {
-        let template = template["metadata"]["name"].as_str().unwrap_or_default();
-        let ordinal = claim.strip_prefix(&format!("{template}-{}-", header.name()));
-        ordinal.is_some_and(|text| text.parse::<u32>().is_ok())
-    };
-    pod_volumes(object).iter().any(is_mounted) || items(object, "/spec/volumeClaimTemplates").iter().any(is_instance)
+/// The first workload that uses each claim. It is an index, because a tenant chooses the number of claims and volumes.
+#[derive(Default)]
+struct ClaimUsers<'a> {
+    by_name: BTreeMap<String, &'a Header>,
+    /// By the name without its ordinal. A StatefulSet also counts for the replicas that it was scaled down from.
+    by_prefix: BTreeMap<String, &'a Header>,
+}
+
+impl<'a> ClaimUsers<'a> {
+    fn add(&mut self, header: &'a Header, object: &Value) {
+        for (_, volume) in pod_volumes(object) {
+            if let Some(claim) = volume["persistentVolumeClaim"]["claimName"].as_str() {
+                self.by_name.entry(claim.to_owned()).or_insert(header);
+            }
+        }
+        for (_, template) in items(object, "/spec/volumeClaimTemplates") {
+            let template = template["metadata"]["name"].as_str().unwrap_or_default();
+            let prefix = format!("{template}-{}", header.name());
+            self.by_prefix.entry(prefix).or_insert(header);
+        }
+    }
+
+    fn user_of(&self, claim: &str) -> Option<&'a Header> {
+        if let Some(user) = self.by_name.get(claim) {
+            return Some(*user);
+        }
+        let (prefix, ordinal) = claim.rsplit_once('-')?;
+        ordinal.parse::<u32>().ok()?;
+        self.by_prefix.get(prefix).copied()
+    }
 }
 
 #[cfg(test)]
