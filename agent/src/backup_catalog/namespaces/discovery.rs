@@ -61,7 +61,7 @@ struct Version {
 #[serde(default, rename_all = "camelCase")]
 struct Entry {
     name: String,
-    singular_name: String,
+    singular_name: Option<String>,
     short_names: Option<Vec<String>>,
     kind: String,
     namespaced: bool,
@@ -97,7 +97,7 @@ impl Discovery {
                 let allows = |verb: &str| entry.verbs.iter().flatten().any(|it| it == verb);
                 if entry.namespaced && !entry.name.contains('/') && allows("list") && allows("create") {
                     let mut aliases = entry.short_names.unwrap_or_default();
-                    aliases.push(entry.singular_name);
+                    aliases.extend(entry.singular_name);
                     discovery.resources.push(Resource {
                         group: group.clone(),
                         api_version: api_version.clone(),
@@ -125,4 +125,16 @@ pub(super) fn is_built_in(group: &str) -> bool {
 fn root(api_version: &str) -> String {
     let prefix = if api_version.contains('/') { "apis" } else { "api" };
     format!("/{prefix}/{api_version}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_aliases_of_an_aggregated_server_are_tolerated() {
+        let text = r#"{"resources": [{"name": "boats", "singularName": null, "shortNames": null}]}"#;
+        let document: Document = serde_json::from_str(text).unwrap();
+        assert_eq!(document.resources[0].name, "boats");
+    }
 }
