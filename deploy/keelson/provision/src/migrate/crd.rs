@@ -3,14 +3,15 @@
 //! The schemas are left out, so that one that Keelson cannot decode is reported by the check of the import.
 
 use api::apiextensions::v1::{CustomResourceDefinitionNames, CustomResourceDefinitionStatus};
-use api::meta::ObjectMeta;
 use migration_protocol::ApiResource;
 use serde::Deserialize;
+
+use super::objects::Metadata;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Crd {
-    metadata: ObjectMeta,
+    metadata: Metadata,
     spec: Spec,
     status: Option<CustomResourceDefinitionStatus>,
 }

@@ -1,12 +1,12 @@
 //! Reads all objects of a cluster through its API. They stay in memory, because they include the Secrets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use api::Object;
 use api::apiregistration::v1::APIService;
-use api::meta::{APIResource, ListMeta, ObjectMeta};
+use api::meta::{APIResource, ListMeta, OwnerReference};
 use http_client::ResponseLimits;
 use keelson_host::cluster::api::{ApiClient, percent_encode};
 use keelson_host::cluster::discovery;
@@ -46,6 +46,19 @@ pub enum Consistency {
     /// All resources at one revision, which the server keeps for a few minutes.
     OneRevision,
     Latest,
+}
+
+/// `ObjectMeta` without its times. A tenant can set those of `managedFields` to the last day of the year 9999, which
+/// `ObjectMeta` cannot read from JSON.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Metadata {
+    pub namespace: Option<String>,
+    pub name: Option<String>,
+    pub uid: Option<String>,
+    pub labels: Option<BTreeMap<String, String>>,
+    pub annotations: Option<BTreeMap<String, String>>,
+    pub owner_references: Option<Vec<OwnerReference>>,
 }
 
 #[derive(Deserialize)]
@@ -185,10 +198,10 @@ impl Snapshot {
     }
 
     /// Removes the objects for which `is_unwanted` holds. It gets only their metadata.
-    pub fn remove(&mut self, is_unwanted: impl Fn(&ApiResource, &ObjectMeta) -> bool) {
+    pub fn remove(&mut self, is_unwanted: impl Fn(&ApiResource, &Metadata) -> bool) {
         #[derive(Deserialize, Default)]
         struct MetadataOnly {
-            metadata: ObjectMeta,
+            metadata: Metadata,
         }
         for Collection { resource, items } in &mut self.collections {
             items.retain(|item| {
@@ -245,7 +258,7 @@ async fn read_collection(
 
 /// Whether an API server creates and deletes the object by itself, or it is of Keelson's own API, which means nothing to
 /// another control plane. Such an object is not copied.
-pub fn belongs_to_server(resource: &ApiResource, metadata: &ObjectMeta) -> bool {
+pub fn belongs_to_server(resource: &ApiResource, metadata: &Metadata) -> bool {
     let has_label = |key: &str| metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(key));
     match (resource.group.as_str(), resource.plural.as_str()) {
         ("apiregistration.k8s.io", "apiservices") => has_label("kube-aggregator.kubernetes.io/automanaged"),

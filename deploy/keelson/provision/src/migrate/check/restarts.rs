@@ -6,14 +6,14 @@ use anyhow::Result;
 use api::Object as _;
 use api::coordination::v1::Lease;
 use api::core::v1::Pod;
-use api::meta::ObjectMeta;
+use api::meta::OwnerReference;
 use keelson_host::cluster::workloads::is_static;
 use migration_protocol::{ImportIssue, ImportProblem};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::super::kubeadm::static_pod::CONTROL_PLANE_PODS;
-use super::super::objects::Snapshot;
+use super::super::objects::{Metadata, Snapshot};
 use super::super::report::{Finding, Report};
 
 /// How long a switch may close the API of an ordinary cluster.
@@ -24,7 +24,7 @@ const MAX_HOST_NAME: usize = 63;
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Workload {
-    metadata: ObjectMeta,
+    metadata: Metadata,
     spec: WorkloadSpec,
 }
 
@@ -46,7 +46,7 @@ struct UpdateStrategy {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Revision {
-    metadata: ObjectMeta,
+    metadata: Metadata,
     /// Any controller may store anything here.
     data: Value,
 }
@@ -64,8 +64,8 @@ pub fn is_control_plane_pod(pod: &Pod) -> bool {
     is_static(pod) && pod.namespace() == "kube-system" && CONTROL_PLANE_PODS.iter().any(is_named)
 }
 
-fn controller_uid(metadata: &ObjectMeta) -> Option<&str> {
-    let mut owners = metadata.owner_references.iter().flatten();
+fn controller_uid(owners: Option<&[OwnerReference]>) -> Option<&str> {
+    let mut owners = owners?.iter();
     let controller = owners.find(|owner| owner.controller == Some(true))?;
     Some(controller.uid.as_str())
 }
@@ -127,16 +127,20 @@ pub(super) fn check(snapshot: &Snapshot, pods: &[Pod], issues: &[ImportIssue], r
                 issue.problem == ImportProblem::TemplateChanged && issue.resource == resource && issue.object == name
             });
             let uid = metadata.uid.as_deref().unwrap_or_default();
-            let is_owned = |dependent: &ObjectMeta| controller_uid(dependent) == Some(uid);
+            let is_owned = |owners: Option<&[OwnerReference]>| controller_uid(owners) == Some(uid);
             let template = without_empty_fields(&spec.template);
             let has_template = |revision: &Revision| {
-                is_owned(&revision.metadata) && without_empty_fields(&revision.data["spec"]["template"]) == template
+                is_owned(revision.metadata.owner_references.as_deref())
+                    && without_empty_fields(&revision.data["spec"]["template"]) == template
             };
             let has_revision = !gets_defaults && revisions.iter().any(has_template);
             if has_revision || spec.update_strategy.type_.as_deref() == Some("OnDelete") {
                 continue;
             }
-            for pod in pods.iter().filter(|pod| is_owned(&pod.metadata)) {
+            for pod in pods
+                .iter()
+                .filter(|pod| is_owned(pod.metadata.owner_references.as_deref()))
+            {
                 let reason = format!("{resource} {name} will roll out, because its revision lacks newer defaults");
                 report.restarts.insert(Finding::new(pod.key(), reason));
             }
@@ -187,6 +191,16 @@ mod tests {
             let subjects = Vec::from_iter(report.restarts.iter().map(|finding| finding.subject.as_str()));
             assert_eq!(subjects.join(" "), expected, "{spec}");
         }
+    }
+
+    #[test]
+    fn latest_time_that_the_api_accepts_does_not_fail_the_check() {
+        let objects = json!([{"metadata": {"name": "db", "managedFields": [{"time": "9999-12-31T23:59:59Z"}]}}]);
+        let snapshot = Snapshot::of(&[
+            ("statefulsets.apps", objects.clone()),
+            ("controllerrevisions.apps", objects),
+        ]);
+        check(&snapshot, &[], &[], &mut Report::default()).expect("valid objects");
     }
 
     #[test]

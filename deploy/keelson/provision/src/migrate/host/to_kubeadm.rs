@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use api::meta::ObjectMeta;
 use keelson_api::names::PROXY_HEARTBEAT_PREFIX;
 use keelson_commands::member::MembershipClient;
 use keelson_commands::{backup, reset};
@@ -25,7 +24,7 @@ use super::super::compare::{self, CopyTarget};
 use super::super::converter;
 use super::super::kubeadm::static_pod::{CONTROL_PLANE_PODS, ETCD};
 use super::super::kubeadm::translate::COMPONENTS;
-use super::super::objects::{self, Consistency, Snapshot};
+use super::super::objects::{self, Consistency, Metadata, Snapshot};
 use super::api_fence::{self, Loopback};
 use super::etcd::{self, NewEtcd};
 use super::to_keelson::{self, GRACE_PERIOD, KUBERNETES_PODS};
@@ -105,7 +104,7 @@ async fn supported_resources(
 }
 
 /// The objects that only Keelson's own daemons and commands use.
-fn belongs_to_keelson(resource: &ApiResource, metadata: &ObjectMeta) -> bool {
+fn belongs_to_keelson(resource: &ApiResource, metadata: &Metadata) -> bool {
     let name = metadata.name.as_deref().unwrap_or_default();
     let namespace = metadata.namespace.as_deref();
     let is_system = namespace == Some("kube-system");
