@@ -168,7 +168,7 @@ impl CallError {
         match self {
             Self::Connect { source, .. } => source.to_string(),
             Self::Broken { why, .. } => why.clone(),
-            Self::Timeout { .. } => "context {DEADLINE_EXCEEDED}".to_owned(),
+            Self::Timeout { .. } => format!("context {DEADLINE_EXCEEDED}"),
             other => other.to_string(),
         }
     }
@@ -195,5 +195,11 @@ mod tests {
             CallError::timeout(Method::POST, "https://a/").to_string(),
             "Post \"https://a/\": context deadline exceeded"
         );
+    }
+
+    #[test]
+    fn cause_of_a_timeout_is_worded_as_in_go() {
+        let timeout = CallError::timeout(Method::GET, "https://a/");
+        assert_eq!(timeout.cause(), "context deadline exceeded");
     }
 }
