@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use keelson_host::cluster::api::{ApiClient, percent_encode, status_code};
-use serde::Deserialize;
+use keelson_host::cluster::discovery;
 
 use super::Header;
 
@@ -36,69 +36,38 @@ pub(super) struct Discovery {
     pub unavailable: Vec<String>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Document {
-    groups: Vec<Group>,
-    resources: Vec<Entry>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Group {
-    name: String,
-    versions: Vec<Version>,
-    preferred_version: Version,
-}
-
-#[derive(Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Version {
-    group_version: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Entry {
-    name: String,
-    singular_name: Option<String>,
-    short_names: Option<Vec<String>>,
-    kind: String,
-    namespaced: bool,
-    verbs: Option<Vec<String>>,
-}
-
 impl Discovery {
     pub async fn read(api: &ApiClient) -> Result<Self> {
         // A server that is starting may not list the custom resources yet.
         let api = &api.pinned("/readyz").await.context("no API server is ready")?;
         let mut versions = vec![(String::new(), "v1".to_owned())];
-        let index: Document = serde_json::from_slice(&api.read("/apis").await?)?;
-        for mut group in index.groups {
+        for mut group in discovery::groups(serde_json::from_slice(&api.read("/apis").await?)?)? {
             // They store nothing, and are often unavailable.
             if group.name.ends_with("metrics.k8s.io") {
                 continue;
             }
-            group.versions.sort_by_key(|it| *it != group.preferred_version);
+            group
+                .versions
+                .sort_by_key(|it| Some(it) != group.preferred_version.as_ref());
             for version in group.versions {
                 versions.push((group.name.clone(), version.group_version));
             }
         }
-        let mut discovery = Self::default();
+        let mut found = Self::default();
         for (group, api_version) in versions {
-            let document: Document = match api.read(&root(&api_version)).await {
+            let document = match api.read(&root(&api_version)).await {
                 Err(error) if !is_built_in(&group) && status_code(&error).is_some() => {
-                    discovery.unavailable.push(api_version);
+                    found.unavailable.push(api_version);
                     continue;
                 }
                 body => serde_json::from_slice(&body?)?,
             };
-            for entry in document.resources {
-                let allows = |verb: &str| entry.verbs.iter().flatten().any(|it| it == verb);
+            for entry in discovery::resources(document)? {
+                let allows = |verb: &str| entry.verbs.iter().any(|it| it == verb);
                 if entry.namespaced && !entry.name.contains('/') && allows("list") && allows("create") {
                     let mut aliases = entry.short_names.unwrap_or_default();
-                    aliases.extend(entry.singular_name);
-                    discovery.resources.push(Resource {
+                    aliases.extend(Some(entry.singular_name).filter(|name| !name.is_empty()));
+                    found.resources.push(Resource {
                         group: group.clone(),
                         api_version: api_version.clone(),
                         kind: entry.kind,
@@ -108,7 +77,7 @@ impl Discovery {
                 }
             }
         }
-        Ok(discovery)
+        Ok(found)
     }
 
     pub fn find(&self, header: &Header) -> Option<&Resource> {
@@ -125,16 +94,4 @@ pub(super) fn is_built_in(group: &str) -> bool {
 fn root(api_version: &str) -> String {
     let prefix = if api_version.contains('/') { "apis" } else { "api" };
     format!("/{prefix}/{api_version}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn null_aliases_of_an_aggregated_server_are_tolerated() {
-        let text = r#"{"resources": [{"name": "boats", "singularName": null, "shortNames": null}]}"#;
-        let document: Document = serde_json::from_str(text).unwrap();
-        assert_eq!(document.resources[0].name, "boats");
-    }
 }
