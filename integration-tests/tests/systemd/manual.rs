@@ -17,9 +17,11 @@ use reader::Reader;
 
 const PROGRAMS: [&str; 4] = ["keelson ", "kubectl ", "systemctl ", "rm "];
 /// Commands that are not run where the manual has them.
-const SKIPPED: [&str; 5] = [
+const SKIPPED: [&str; 6] = [
     // It needs an S3 server, and has its own test.
     "keelson restore s3://",
+    // It needs an application with backups. The MariaDB test runs it with these flags.
+    "keelson namespace restore",
     // It needs a browser, and has its own tests.
     "keelson console",
     // The upgrade tests cover it.
