@@ -109,11 +109,16 @@ impl HookSettings {
             Some(text) => time_formats::duration::parse(text),
         };
         let timeout = timeout.filter(|timeout| (Duration::from_secs(1)..=MAX_TIMEOUT).contains(timeout));
-        let timeout = timeout.with_context(|| format!("{TIMEOUT_ANNOTATION} must be a duration from 1s to 30m"))?;
+        let invalid = |key: &str, expected: &str| {
+            let value = annotations.get(key).map_or("", String::as_str);
+            let value = String::from_iter(value.chars().take(MAX_OUTPUT_CHARS));
+            format!("the annotation {key} must be {expected}, not {value:?}")
+        };
+        let timeout = timeout.with_context(|| invalid(TIMEOUT_ANNOTATION, "a duration from 1s to 30m"))?;
         let ignores_failure = match annotations.get(ON_ERROR_ANNOTATION).map(String::as_str) {
             None | Some("Fail") => false,
             Some("Continue") => true,
-            Some(_) => bail!("{ON_ERROR_ANNOTATION} must be Fail or Continue"),
+            Some(_) => bail!(invalid(ON_ERROR_ANNOTATION, "Fail or Continue")),
         };
         Ok(Self {
             timeout,
@@ -160,9 +165,10 @@ pub(super) async fn run(
             // A mistake in the settings must not keep `after` from releasing a lock.
             let outcome = match parsed {
                 Err(error) if phase == Phase::Before => Err(error),
-                _ => run_in_pod(context, &pod, phase, settings.timeout, may_freeze).await,
+                _ => run_in_pod(context, &pod, phase, settings.timeout, may_freeze)
+                    .await
+                    .with_context(|| format!("the command in the annotation {}", phase.annotation())),
             };
-            let outcome = outcome.with_context(|| format!("the command in the annotation {}", phase.annotation()));
             let outcome = outcome.map_err(|error| HookError::report(context, &pod, &format!("{error:#}")));
             if settings.ignores_failure { Ok(()) } else { outcome }
         }
@@ -259,8 +265,17 @@ mod tests {
             (ON_ERROR_ANNOTATION, "Fail", Some((120, false))),
             (ON_ERROR_ANNOTATION, "ignore", None),
         ] {
-            let settings = HookSettings::parse(&[(key.into(), value.into())].into()).ok();
-            let found = settings.map(|settings| (settings.timeout.as_secs(), settings.ignores_failure));
+            let settings = HookSettings::parse(&[(key.into(), value.into())].into());
+            if let Err(error) = &settings {
+                let text = error.to_string();
+                assert!(
+                    text.contains(key) && text.ends_with(&format!("not {value:?}")),
+                    "{text}"
+                );
+            }
+            let found = settings
+                .ok()
+                .map(|settings| (settings.timeout.as_secs(), settings.ignores_failure));
             assert_eq!(found, expected, "{key}={value}");
         }
     }
