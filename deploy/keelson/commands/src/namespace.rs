@@ -60,7 +60,7 @@ struct RestoreArguments {
     /// The namespace that was backed up.
     namespace: String,
     /// Restore into the namespace with this name.
-    #[arg(long = "as", value_name = "NAME")]
+    #[arg(long = "as", value_name = "NAME", value_parser = parse_target)]
     target: Option<String>,
     /// Use the last backups that are not later than this time, such as 2026-03-01T09:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
@@ -78,7 +78,7 @@ struct RestoreArguments {
     #[arg(short = 'l', long, value_name = "SELECTOR", value_parser = parse_selector)]
     selector: Option<String>,
     /// Give claims and their templates the StorageClass NEW instead of OLD. Can be repeated.
-    #[arg(long, value_name = "OLD=NEW", value_parser = parse_class_pair)]
+    #[arg(long, value_name = "OLD=NEW", value_delimiter = ',', value_parser = parse_class_pair)]
     storage_class: Vec<(String, String)>,
     /// Only show what would be restored.
     #[arg(long)]
@@ -102,9 +102,28 @@ fn parse_selector(text: &str) -> Result<String, String> {
     }
 }
 
+fn parse_target(text: &str) -> Result<String, &'static str> {
+    if api::names::dns1123_label(text).is_empty() {
+        Ok(text.to_owned())
+    } else {
+        Err("expected up to 63 lowercase letters, digits and inner hyphens, such as shop-copy")
+    }
+}
+
+/// A list without a name, as from an unset variable, would filter nothing.
+fn resource_list(flag: &str, entries: &[String]) -> Result<Vec<String>> {
+    let names = entries.iter().map(|entry| entry.trim()).filter(|name| !name.is_empty());
+    let names = Vec::from_iter(names.map(String::from));
+    ensure!(
+        entries.is_empty() || !names.is_empty(),
+        "{flag} names no resource; expected a list such as deployments,secrets"
+    );
+    Ok(names)
+}
+
 fn parse_class_pair(text: &str) -> Result<(String, String), &'static str> {
-    match text.split_once('=') {
-        Some((old, new)) if !new.is_empty() => Ok((old.to_owned(), new.to_owned())),
+    match text.split_once('=').map(|(old, new)| (old.trim(), new.trim())) {
+        Some((old, new)) if !old.is_empty() && !new.is_empty() => Ok((old.to_owned(), new.to_owned())),
         _ => Err("expected OLD=NEW, such as fast=standard"),
     }
 }
@@ -132,7 +151,7 @@ fn back_up(api: &ApiClient, namespace: &str) -> Result<()> {
         namespace: namespace.to_owned(),
         ttl_seconds_after_finished: Some(TTL_SECONDS),
     };
-    let status = block_on(carry_out(api, namespace, &spec))??.status;
+    let status = block_on(carry_out(api, namespace, &spec, false))??.status;
     conclude(&status.summary)?;
     let time = status.objects.context("the NamespaceBackup names no backup")?.time.0;
     output::line(format_args!(
@@ -180,8 +199,8 @@ fn restore(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
         target_namespace: arguments.target.clone(),
         before: arguments.before.map(Into::into),
         location_name: arguments.location.clone(),
-        included_resources: arguments.include_resources.clone(),
-        excluded_resources: arguments.exclude_resources.clone(),
+        included_resources: resource_list("--include-resources", &arguments.include_resources)?,
+        excluded_resources: resource_list("--exclude-resources", &arguments.exclude_resources)?,
         label_selector: arguments.selector.clone(),
         storage_class_mapping: class_mapping(&arguments.storage_class)?,
         dry_run: false,
@@ -197,7 +216,7 @@ fn restore(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
             ttl_seconds_after_finished: Some(DRY_RUN_TTL_SECONDS),
             ..spec.clone()
         };
-        let trial = block_on(carry_out(api, &target, &trial))??;
+        let trial = block_on(carry_out(api, &target, &trial, true))??;
         describe(&trial.status).into_iter().for_each(output::line);
         conclude(&trial.status.summary)?;
         if arguments.dry_run {
@@ -212,7 +231,7 @@ fn restore(api: &ApiClient, arguments: &RestoreArguments) -> Result<()> {
         let planned = trial.metadata.creation_timestamp.map(|time| time.0.into());
         spec.before = spec.before.or(planned);
     }
-    let status = block_on(carry_out(api, &target, &spec))??.status;
+    let status = block_on(carry_out(api, &target, &spec, false))??.status;
     describe(&status).into_iter().for_each(output::line);
     conclude(&status.summary)?;
     history_advice(&spec, &status).into_iter().for_each(output::line);
@@ -276,8 +295,14 @@ fn conclude(summary: &Summary) -> Result<()> {
     Ok(())
 }
 
-/// Creates the object, and prints its progress until it has ended.
-async fn carry_out<K: NamespaceOperation>(api: &ApiClient, namespace: &str, spec: &K) -> Result<TypedObject<K>> {
+/// Creates the object, and prints its progress until it has ended. A trial is not announced, and is deleted at its end,
+/// because it would look like a real restore.
+async fn carry_out<K: NamespaceOperation>(
+    api: &ApiClient,
+    namespace: &str,
+    spec: &K,
+    is_trial: bool,
+) -> Result<TypedObject<K>> {
     let kind = K::KIND;
     let prefix = format!("{namespace}-");
     let mut object = match api.create_custom_once(&prefix, &ObjectMeta::default(), spec).await {
@@ -285,9 +310,11 @@ async fn carry_out<K: NamespaceOperation>(api: &ApiClient, namespace: &str, spec
         created => created?,
     };
     let name = object.name().to_owned();
-    output::line(format_args!(
-        "created the {kind} {name}, which continues if you interrupt this command"
-    ));
+    if !is_trial {
+        output::line(format_args!(
+            "created the {kind} {name}, which continues if you interrupt this command"
+        ));
+    }
     let mut warning_time = Some(Instant::now() + AGENT_TIMEOUT);
     let mut last_response = Instant::now();
     let mut last_line = Instant::now();
@@ -295,6 +322,10 @@ async fn carry_out<K: NamespaceOperation>(api: &ApiClient, namespace: &str, spec
     loop {
         let summary = K::summary(&object.status);
         if summary.has_ended() {
+            if is_trial {
+                // If this fails, its TTL removes it.
+                api.delete_custom::<K>("", &name).await.ok();
+            }
             return Ok(object);
         }
         if summary.phase.is_none() && warning_time.take_if(|time| *time < Instant::now()).is_some() {
@@ -333,7 +364,13 @@ mod tests {
         for (text, is_valid) in [("app=db,!old", true), ("", false), ("app in (", false)] {
             assert_eq!(parse_selector(text).is_ok(), is_valid, "{text}");
         }
-        for (flags, expected) in [("a=b c=b", Some(2)), ("a=b a=c", None), ("a", None), ("a=", None)] {
+        for (flags, expected) in [
+            ("a=b c=b", Some(2)),
+            ("a=b a=c", None),
+            ("a", None),
+            ("a=", None),
+            ("=b", None),
+        ] {
             let pairs: Result<Vec<_>, _> = flags.split(' ').map(parse_class_pair).collect();
             let mapping = pairs.ok().and_then(|pairs| class_mapping(&pairs).ok());
             assert_eq!(mapping.map(|mapping| mapping.len()), expected, "{flags}");
@@ -389,6 +426,38 @@ mod tests {
                 ..NamespaceRestoreStatus::default()
             };
             assert_eq!(describe(&status).last().unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn flags_are_split_trimmed_and_checked() {
+        #[derive(clap::Parser)]
+        struct Command {
+            #[command(flatten)]
+            arguments: RestoreArguments,
+        }
+        let parse = |flag: &str| -> Result<String> {
+            let arguments = <Command as clap::Parser>::try_parse_from(["restore", "shop", flag])?.arguments;
+            let resources = resource_list("--include-resources", &arguments.include_resources)?;
+            Ok(format!(
+                "{:?} {resources:?} {:?}",
+                arguments.target, arguments.storage_class
+            ))
+        };
+        for (flag, is_valid, expected) in [
+            ("--as=copy", true, r#"Some("copy")"#),
+            ("--as=Copy", false, "--as"),
+            ("--as=", false, "--as"),
+            ("--include-resources=sts, pvc,", true, r#"["sts", "pvc"]"#),
+            ("--include-resources= ,", false, "--include-resources"),
+            ("--include-resources=", false, "--include-resources"),
+            ("--storage-class=a=b, c=d", true, r#"[("a", "b"), ("c", "d")]"#),
+            ("--storage-class==fast", false, "OLD=NEW"),
+        ] {
+            let outcome = parse(flag);
+            assert_eq!(outcome.is_ok(), is_valid, "{flag}");
+            let text = outcome.unwrap_or_else(|error| error.to_string());
+            assert!(text.contains(expected), "{text}");
         }
     }
 }
