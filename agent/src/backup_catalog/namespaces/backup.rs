@@ -8,7 +8,6 @@ use keelson_api::namespace_backup::{ClaimBackup, MAX_CLAIMS, NamespaceBackupSpec
 use keelson_api::volume_backup::VolumeBackupSpec;
 use keelson_api::volume_operation::{Phase, State};
 use keelson_host::backups::claims::LocalVolume;
-use keelson_host::backups::repositories::Repositories;
 use keelson_host::cluster::api::is_already_exists;
 use keelson_host::system::block_on;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
@@ -18,7 +17,7 @@ use volume_backup::RepositoryPath;
 use super::collect::Collection;
 use super::discovery::Discovery;
 use super::requests::{Operation, Step};
-use super::{live_namespace, namespace_path};
+use super::{live_namespace, namespace_path, save_objects};
 
 /// The catalog then lists the backups under objects of its own.
 const VOLUME_BACKUP_TTL_SECONDS: i32 = 24 * 3600;
@@ -70,7 +69,7 @@ impl Operation for NamespaceBackupSpec {
             return Ok(gone());
         };
         let path = RepositoryPath::of_objects(name, &status.namespace_uid).context("the namespace's UID is invalid")?;
-        let stored = Repositories::new(access.clone()).save_objects(&path, &collection.files, true)?;
+        let stored = save_objects(access, &path, &collection.files, true)?;
         let state = result(&status.claims, stored.count, collection.gap());
         status.objects = Some(stored);
         Ok(state)
@@ -155,7 +154,10 @@ fn result(claims: &[ClaimBackup], objects: u32, gap: Option<String>) -> State {
     match (failed.first(), gap) {
         (Some((name, error)), _) => State::Failed(
             "VolumeFailed",
-            format!("{done}, but not {} other(s); {name}: {error}", failed.len()),
+            format!(
+                "{done}; the backup of {} volume(s) failed, such as {name}: {error}",
+                failed.len()
+            ),
         ),
         (None, Some(gap)) => State::Failed("Incomplete", format!("{done}, but {gap}")),
         (None, None) => State::Succeeded(done),
@@ -199,7 +201,11 @@ mod tests {
     fn anything_missing_fails_the_backup() {
         for (error, gap, expected) in [
             (None, None, "Succeeded(\"backed up 5 object(s) and 1 volume(s)"),
-            (Some("full"), None, "0 volume(s), but not 1 other(s); data: full"),
+            (
+                Some("full"),
+                None,
+                "0 volume(s); the backup of 1 volume(s) failed, such as data: full",
+            ),
             (None, Some("it lacks a"), "Failed(\"Incomplete\""),
         ] {
             let claim = ClaimBackup {

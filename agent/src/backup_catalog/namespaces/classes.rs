@@ -39,6 +39,46 @@ fn pointers(header: &Header, object: &Value) -> Vec<String> {
     fields.collect()
 }
 
+/// A StatefulSet's template without a class has used the default one, which only its claims record. If that class is
+/// mapped, this names it in the template, so that [`replace`] also applies to the claims of later replicas.
+pub(super) fn name_default_classes(mapping: &Mapping, objects: &mut [Value]) {
+    // By the claim's name without its ordinal.
+    let mut mapped = BTreeMap::new();
+    for object in &*objects {
+        let header = Header::of(object);
+        if header.group_kind() == ("", "PersistentVolumeClaim")
+            && let Some(class) = class_of(object).filter(|class| mapping.contains_key(*class))
+            && let Some((prefix, ordinal)) = header.name().rsplit_once('-')
+            && ordinal.parse::<u32>().is_ok()
+        {
+            mapped.insert(prefix.to_owned(), class.to_owned());
+        }
+    }
+    for object in objects {
+        let header = Header::of(object);
+        if header.group_kind() != ("apps", "StatefulSet") {
+            continue;
+        }
+        let templates = object
+            .at_mut("/spec/volumeClaimTemplates")
+            .and_then(Value::as_array_mut);
+        for template in templates.into_iter().flatten() {
+            let name = template["metadata"]["name"].as_str().unwrap_or_default();
+            let prefix = format!("{name}-{}", header.name());
+            if class_of(template).is_none()
+                && let Some(class) = mapped.get(&prefix)
+                && let Some(Value::Object(spec)) = template.get_mut("spec")
+            {
+                spec.insert("storageClassName".into(), class.as_str().into());
+            }
+        }
+    }
+}
+
+fn class_of(claim: &Value) -> Option<&str> {
+    CLASS_FIELDS.iter().rev().find_map(|field| claim.at(field)?.as_str())
+}
+
 pub(super) fn replace(mapping: &Mapping, header: &Header, object: &mut Value) {
     for pointer in pointers(header, object) {
         if let Some(Value::String(name)) = object.at_mut(&pointer)
@@ -163,6 +203,36 @@ mod tests {
             let message = outcome.map_or_else(|error| error, |warnings| warnings.concat());
             assert!(message.contains(text), "{message}");
             assert_eq!(message.is_empty(), text.is_empty(), "{message}");
+        }
+    }
+
+    #[test]
+    fn template_without_a_class_follows_its_mapped_claims() {
+        for (template, claim, pairs, expected) in [
+            (None, "data-db-0", "standard=fast", Some("fast")),
+            (None, "data-db-0", "standard=fast fast=slow", Some("fast")),
+            (None, "data-db-0", "other=fast", None),
+            (None, "data-db-old", "standard=fast", None),
+            (None, "data-web-0", "standard=fast", None),
+            (Some("own"), "data-db-0", "standard=fast", Some("own")),
+            (Some(""), "data-db-0", "standard=fast", Some("")),
+        ] {
+            let templates = json!([{"metadata": {"name": "data"}, "spec": {"storageClassName": template}}]);
+            let mut objects = [
+                json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "db"},
+                "spec": {"volumeClaimTemplates": templates}}),
+                json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim},
+                "spec": {"storageClassName": "standard"}}),
+            ];
+            name_default_classes(&mapping(pairs), &mut objects);
+            let [mut set, _] = objects;
+            let header = Header::of(&set);
+            replace(&mapping(pairs), &header, &mut set);
+            assert_eq!(
+                class_of(&set["spec"]["volumeClaimTemplates"][0]),
+                expected,
+                "{claim} {pairs}"
+            );
         }
     }
 }

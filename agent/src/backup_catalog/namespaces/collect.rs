@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::discovery::{Discovery, Resource, is_built_in};
-use super::{Header, live_namespace, saved};
+use super::{Header, live_namespace, ready_server, saved};
 
 /// A page of objects of the largest size must not exceed the limit of a whole backup by itself.
 const PAGE_SIZE: usize = 40;
@@ -39,7 +39,7 @@ struct PageMetadata {
 impl Collection {
     /// `None` if the namespace is being deleted, because some of its objects may be gone.
     pub async fn read(api: &ApiClient, discovery: &Discovery, namespace: &str, uid: &str) -> Result<Option<Self>> {
-        let mut api = api.pinned("/readyz").await.context("no API server is ready")?;
+        let mut api = ready_server(api).await?;
         api.limits.size = MAX_BYTES;
         let mut resources = Vec::from_iter(&discovery.resources);
         let mut names = BTreeSet::new();

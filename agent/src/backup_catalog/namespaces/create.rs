@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use api::meta::OwnerReference;
 use hyper::Method;
 use jiff::Timestamp;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::discovery::Discovery;
 use super::prepare::{self, RBAC, Target};
-use super::{Header, saved};
+use super::{Header, ready_server, saved};
 use crate::backup_catalog::{Shared, message};
 
 /// It can only create, and is in no group that admission exempts. See the role `keelson:namespace-restore`.
@@ -36,6 +36,10 @@ pub(super) struct Pass<'a> {
     pub is_dry_run: bool,
     /// Of the NamespaceRestore.
     pub start: Timestamp,
+    /// The time that the restore returns to.
+    pub before: Timestamp,
+    /// Whether the restore names a BackupLocation.
+    pub has_location: bool,
 }
 
 enum Outcome {
@@ -49,7 +53,7 @@ enum Outcome {
 
 impl Pass<'_> {
     pub async fn run(&self, api: &ApiClient, objects: &[Value]) -> Result<Tally> {
-        let api = &api.pinned("/readyz").await.context("no API server is ready")?;
+        let api = &ready_server(api).await?;
         let discovery = Discovery::read(api).await?;
         let mut waiting = Vec::from_iter(objects.iter().map(|object| (Header::of(object), object)));
         waiting.retain(|(header, object)| header.group_kind() != ("", "Namespace") && saved::is_saved(header, object));
@@ -73,9 +77,8 @@ impl Pass<'_> {
                         live
                     }
                     Outcome::Existing(live) => {
-                        tally
-                            .existing
-                            .push(format!("{header} already exists, and is unchanged"));
+                        let warning = existing_warning(&header, &self.target, self.before, self.has_location);
+                        tally.existing.push(warning);
                         live
                     }
                     Outcome::Absent => {
@@ -168,6 +171,22 @@ impl Pass<'_> {
     }
 }
 
+fn existing_warning(header: &Header, target: &Target<'_>, before: Timestamp, has_location: bool) -> String {
+    let text = format!("{header} already exists, and is unchanged");
+    if header.group_kind() != ("", "PersistentVolumeClaim") {
+        return text;
+    }
+    // That command would find the target's own backups, which are not those of this restore.
+    if has_location || target.source != target.namespace {
+        return format!("{text}; if it has a backup, restore into a new namespace with --as to get that data");
+    }
+    format!(
+        "{text}; if it has a backup, `keelson volume restore {}/{} --before {before:.0}` restores that, and sets the current data aside",
+        target.namespace,
+        header.name()
+    )
+}
+
 /// The source's users were given their roles there, not in a namespace that belongs to others.
 fn objection(header: &Header, target: &Target<'_>, creates_namespace: bool) -> Option<&'static str> {
     let is_foreign = target.source != target.namespace && !creates_namespace;
@@ -237,6 +256,33 @@ mod tests {
                 classes: &BTreeMap::new(),
             };
             assert_eq!(objection(&header, &target, creates_namespace).is_some(), is_refused);
+        }
+    }
+
+    #[test]
+    fn existing_claim_is_told_how_to_get_its_data() {
+        let claim = "PersistentVolumeClaim";
+        for (kind, namespace, has_location, expected) in [
+            (
+                claim,
+                "shop",
+                false,
+                "`keelson volume restore shop/data --before 1970-01-01T00:00:00Z`",
+            ),
+            (claim, "copy", false, "into a new namespace"),
+            (claim, "shop", true, "into a new namespace"),
+            ("Secret", "shop", false, "Secret data already exists, and is unchanged"),
+        ] {
+            let header = Header::of(&json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "data"}}));
+            let target = Target {
+                source: "shop",
+                namespace,
+                claims: &[],
+                classes: &BTreeMap::new(),
+            };
+            let text = existing_warning(&header, &target, Timestamp::UNIX_EPOCH, has_location);
+            assert!(text.contains(expected), "{text}");
+            assert_eq!(text.contains("backup"), kind == claim, "{text}");
         }
     }
 }

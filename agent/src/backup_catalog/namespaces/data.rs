@@ -134,7 +134,11 @@ pub(super) async fn follow(
         DOWNLOADING,
         is_downloading,
         "VolumeData",
-        "whether a node downloads a volume",
+        if is_downloading {
+            "a node is downloading a volume"
+        } else {
+            "no node is downloading a volume"
+        },
         now,
     );
     if finished + missing.len() == total {

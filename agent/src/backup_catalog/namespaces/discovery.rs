@@ -1,10 +1,10 @@
 //! The namespaced resources that the cluster serves.
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use keelson_host::cluster::api::{ApiClient, percent_encode, status_code};
 use keelson_host::cluster::discovery;
 
-use super::Header;
+use super::{Header, ready_server};
 
 pub(super) struct Resource {
     pub group: String,
@@ -39,7 +39,7 @@ pub(super) struct Discovery {
 impl Discovery {
     pub async fn read(api: &ApiClient) -> Result<Self> {
         // A server that is starting may not list the custom resources yet.
-        let api = &api.pinned("/readyz").await.context("no API server is ready")?;
+        let api = &ready_server(api).await?;
         let mut versions = vec![(String::new(), "v1".to_owned())];
         for mut group in discovery::groups(serde_json::from_slice(&api.read("/apis").await?)?)? {
             // They store nothing, and are often unavailable.

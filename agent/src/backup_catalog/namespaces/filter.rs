@@ -34,6 +34,10 @@ pub(super) fn select(
 ) -> Result<Selection, String> {
     let selector = Selector::parse(spec.label_selector.as_deref().unwrap_or_default());
     let selector = selector.map_err(|error| format!("the label selector is invalid: {error}"))?;
+    // A blank one, as from an unset variable, would select everything.
+    if spec.label_selector.is_some() && selector.is_empty() {
+        return Err("the label selector is invalid: expected labels, such as app=db".to_owned());
+    }
     let headers = Vec::from_iter(objects.iter().map(Header::of));
     let mut saved = Kinds::from_iter(headers.iter().map(Header::group_kind));
     saved.remove(&NAMESPACE);
@@ -82,9 +86,15 @@ pub(super) fn select(
         }
     }
     if selection.counts.is_empty() {
+        if included.difference(&excluded).next().is_some() {
+            return Err(
+                "the filter selects no object, because the label selector matches no object of the selected resources"
+                    .to_owned(),
+            );
+        }
         let kinds = Vec::from_iter(saved.iter().map(|(_, kind)| *kind)).join(", ");
         return Err(single_line(&format!(
-            "the filter selects no object; the backup has these kinds: {kinds:.500}"
+            "the filter selects no object, because the resource lists leave out everything; the backup has these kinds: {kinds:.500}"
         )));
     }
     Ok(selection)
@@ -258,14 +268,17 @@ mod tests {
             ("sts", "pvc", "", "shop db", "data-db-3 is excluded"),
             ("secrets svc", "", "", "shop key", "the backup has no svc"),
             ("", "secrtes", "", "error", "secrtes"),
-            ("secrets", "", "app=web", "error", "selects no object"),
-            ("", "*", "", "error", "selects no object"),
+            ("secrets", "", "app=web", "error", "because the label selector"),
+            ("", "*", "", "error", "because the resource lists"),
+            ("svc", "", "app=db", "error", "because the resource lists"),
+            ("", "", " ", "error", "expected labels"),
+            ("all", "", "", "error", "resource \"all\""),
             ("", "", "app in (", "error", "selector is invalid"),
         ] {
             let spec = NamespaceRestoreSpec {
                 included_resources: included.split_whitespace().map(String::from).collect(),
                 excluded_resources: excluded.split_whitespace().map(String::from).collect(),
-                label_selector: Some(selector.to_owned()),
+                label_selector: (!selector.is_empty()).then(|| selector.to_owned()),
                 ..NamespaceRestoreSpec::default()
             };
             let (found, message) = match select(&spec, &discovery(), backup()) {

@@ -94,21 +94,24 @@ impl Step<'_, NamespaceRestoreSpec> {
             return self.import(status);
         }
         match self.select_objects(&stored)? {
-            Ok(selection) => self.create(status, &selection.objects)?,
+            Ok(mut selection) => {
+                classes::name_default_classes(&spec.storage_class_mapping, &mut selection.objects);
+                self.create(status, &selection.objects)?;
+            }
             Err(text) => return Ok(State::Failed(INVALID_FILTER, text)),
         }
+        let text = objects_message(status);
         let conditions = &mut status.summary.conditions;
-        conditions.set(
-            OBJECTS_RESTORED,
-            true,
-            "Restored",
-            "see status.warnings",
-            Timestamp::now(),
-        );
+        conditions.set(OBJECTS_RESTORED, true, "Restored", &text, Timestamp::now());
         if status.claims.is_empty() {
             return Ok(data::result(status, &[]));
         }
         Ok(State::Running("RestoringVolumes", "restoring the volumes".into(), None))
+    }
+
+    /// The creation time is rounded down, like those of the backups.
+    fn before(&self) -> Timestamp {
+        self.object.spec.before.map_or(self.creation_time(), |time| time.0)
     }
 
     fn location(&self, name: Option<&str>) -> Result<Repositories> {
@@ -150,8 +153,7 @@ impl Step<'_, NamespaceRestoreSpec> {
         }
         let search_path =
             SearchPath::with_credentials(self.api, spec.location_name.as_deref(), |name| self.location(name))?;
-        // The creation time is rounded down, like those of the backups.
-        let before = spec.before.map_or(self.creation_time(), |time| time.0);
+        let before = self.before();
         let object_backups = search_path.object_backups(source)?;
         let Some(stored) = object_backups.iter().rfind(|stored| stored.time.0 <= before).cloned() else {
             return Ok(State::Failed(
@@ -391,6 +393,8 @@ impl Step<'_, NamespaceRestoreSpec> {
             creates_namespace: status.creates_namespace,
             is_dry_run: spec.dry_run,
             start: self.creation_time(),
+            before: self.before(),
+            has_location: spec.location_name.is_some(),
         };
         let tally = block_on(pass.run(self.api, objects))??;
         status.created = tally.created;
@@ -401,6 +405,15 @@ impl Step<'_, NamespaceRestoreSpec> {
         }
         Ok(())
     }
+}
+
+fn objects_message(status: &Status) -> String {
+    let hint = if status.warnings.is_empty() {
+        ""
+    } else {
+        "; see status.warnings"
+    };
+    format!("created {} object(s){hint}", status.created)
 }
 
 fn import_progress(status: &Status) -> State {
@@ -523,5 +536,19 @@ mod tests {
             with_restore(&"b=2,".repeat(50), "a", "1").split(',').count(),
             MAX_REMEMBERED
         );
+    }
+
+    #[test]
+    fn condition_points_to_warnings_only_if_there_are_some() {
+        for (warnings, expected) in [
+            (0, "created 0 object(s)"),
+            (1, "created 0 object(s); see status.warnings"),
+        ] {
+            let status = Status {
+                warnings: vec!["a".into(); warnings],
+                ..Status::default()
+            };
+            assert_eq!(objects_message(&status), expected);
+        }
     }
 }

@@ -7,16 +7,15 @@ use anyhow::{Context as _, Result};
 use api::{Object as _, ObjectKey};
 use jiff::Timestamp;
 use keelson_api::namespace_restore::OBJECTS_RESTORED;
-use keelson_host::backups::repositories::Repositories;
 use keelson_host::cluster::volume_backups::VolumeBackupAccess;
 use keelson_host::system::block_on;
 use local_volumes::JsonAnnotation as _;
 use local_volumes::backup::{BackupPolicy, BackupStatus};
 use volume_backup::RepositoryPath;
 
-use super::Context;
 use super::collect::Collection;
 use super::discovery::Discovery;
+use super::{Context, save_objects};
 use crate::backup_catalog::locations::identity;
 use crate::backup_catalog::{claim_of, message};
 
@@ -226,7 +225,7 @@ impl Saver {
         let saved = Some((location, collection.files.digest()));
         if state.saved != saved {
             let path = RepositoryPath::of_objects(name, uid).context("its UID is invalid")?;
-            Repositories::new(access.clone()).save_objects(&path, &collection.files, false)?;
+            save_objects(access, &path, &collection.files, false)?;
             state.saved = saved;
         }
         Ok(collection.gap())
