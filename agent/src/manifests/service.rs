@@ -58,7 +58,7 @@ pub(super) fn stop() -> Result<()> {
 }
 
 pub fn is_active() -> bool {
-    host::run("systemctl", &["is-active", "--quiet", MANIFESTS_PATH_UNIT]).is_ok()
+    host::systemctl_check("is-active", MANIFESTS_PATH_UNIT)
 }
 
 /// The path unit's condition, or the agent's.

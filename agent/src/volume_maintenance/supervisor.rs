@@ -116,7 +116,7 @@ impl Supervisor {
         if maintenance::pending()?.is_none() {
             return Ok(());
         }
-        let is_running = host::run("systemctl", &["is-active", "--quiet", UNIT]).is_ok();
+        let is_running = host::systemctl_check("is-active", UNIT);
         // Read again, because the unit removes the request before it ends.
         let Some(request) = maintenance::pending()? else {
             return Ok(());

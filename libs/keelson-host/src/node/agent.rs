@@ -26,8 +26,7 @@ pub fn pause() -> Result<PausedUnit> {
 
 /// Prints the agent's problem, if any, and returns the number of problems.
 pub fn report_status() -> usize {
-    let is_stopped =
-        matches!(files::applied(), Ok(Some(_))) && host::run("systemctl", &["is-active", "--quiet", UNIT]).is_err();
+    let is_stopped = matches!(files::applied(), Ok(Some(_))) && !host::systemctl_check("is-active", UNIT);
     let problem = match is_stopped {
         true => Some("this node does not follow changes; run `keelson config enable`".to_owned()),
         false => files::read_file(PROBLEM_FILE).ok().flatten(),

@@ -34,7 +34,7 @@ impl GatewayAction {
     /// Decides from the node's state before setup.
     pub fn detect(is_left_out: bool) -> Self {
         // The kubelet and gateway are enabled together, so an interrupted setup is unambiguous.
-        let was_there = has_credentials() && systemctl_check("is-enabled", "kubelet");
+        let was_there = has_credentials() && host::systemctl_check("is-enabled", "kubelet");
         choose_action(is_left_out, was_there, is_enabled())
     }
 
@@ -63,22 +63,18 @@ pub(crate) fn is_installed() -> bool {
     host::sibling_binary(GATEWAY).is_ok()
 }
 
-fn systemctl_check(question: &str, unit: &str) -> bool {
-    host::run("systemctl", &[question, "--quiet", unit]).is_ok()
-}
-
 /// Whether this node has gateway credentials. A node set up by an earlier release has none yet.
 pub fn has_credentials() -> bool {
     Path::new(CONFIG_DIR).join(format!("pki/{GATEWAY}.kubeconfig")).exists()
 }
 
 pub fn is_enabled() -> bool {
-    systemctl_check("is-enabled", GATEWAY)
+    host::systemctl_check("is-enabled", GATEWAY)
 }
 
 /// Whether it is running and ready.
 pub fn is_active() -> bool {
-    systemctl_check("is-active", GATEWAY)
+    host::systemctl_check("is-active", GATEWAY)
 }
 
 /// Restarts a gateway that has not loaded the credentials in `pki`, or that is enabled but stopped.

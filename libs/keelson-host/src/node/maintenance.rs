@@ -39,7 +39,7 @@ impl Urgency {
 /// are done.
 pub fn begin(command: &str, urgency: Urgency, timeout: Duration) -> Result<Option<RolloutLease>> {
     // A restart of a stopped API server cannot make things worse, and may be the remedy.
-    if lease::is_held_by_caller() || host::run("systemctl", &["is-active", "--quiet", "kube-apiserver"]).is_err() {
+    if lease::is_held_by_caller() || !host::systemctl_check("is-active", "kube-apiserver") {
         return Ok(None);
     }
     let warn_or_fail = |obstacle: anyhow::Error| {

@@ -166,7 +166,7 @@ fn restart(groups: &[&[&str]]) -> Result<()> {
 
 /// The last error that the first failed unit has logged `since`.
 fn startup_error(units: &[&str], since: jiff::Timestamp) -> Option<anyhow::Error> {
-    let is_down = |unit: &&&str| host::run("systemctl", &["is-active", "--quiet", unit]).is_err();
+    let is_down = |unit: &&&str| !host::systemctl_check("is-active", unit);
     let unit = units.iter().find(is_down)?;
     let since = format!("--since=@{}", since.as_second());
     let journal = host::run(

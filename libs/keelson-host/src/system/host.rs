@@ -24,6 +24,11 @@ pub fn run_from_root(program: &str, arguments: &[&str]) -> Result<String> {
     run_from(Some("/"), program, arguments, "")
 }
 
+/// Asks systemd a question such as `is-active`. Also `false` if systemctl fails.
+pub fn systemctl_check(question: &str, unit: &str) -> bool {
+    run("systemctl", &[question, "--quiet", unit]).is_ok()
+}
+
 fn run_from(directory: Option<&str>, program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let describe = || format!("{program} {}", arguments.join(" "));
     let mut command = Command::new(program);

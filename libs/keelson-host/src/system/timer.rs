@@ -27,7 +27,7 @@ impl SystemdTimer {
     }
 
     pub fn is_enabled(&self) -> bool {
-        host::run("systemctl", &["is-enabled", "--quiet", &format!("{}.timer", self.name)]).is_ok()
+        host::systemctl_check("is-enabled", &format!("{}.timer", self.name))
     }
 
     /// Installs, enables and starts the timer.

@@ -54,7 +54,7 @@ pub(super) fn check_spare_host(has_cluster: bool) -> Result<()> {
         );
     }
     ensure!(
-        host::run("systemctl", &["is-active", "--quiet", "docker"]).is_err(),
+        !host::systemctl_check("is-active", "docker"),
         "Docker runs on this host, and its containerd would be cut off from the network; {REMEDY}"
     );
     preflight::check(true)

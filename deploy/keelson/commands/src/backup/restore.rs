@@ -390,7 +390,7 @@ only to take the cluster down and roll it back, {remedy}"
 }
 
 fn is_api_server_running() -> bool {
-    host::run("systemctl", &["is-active", "--quiet", "kube-apiserver"]).is_ok()
+    host::systemctl_check("is-active", "kube-apiserver")
 }
 
 fn store_dir(root: &Path) -> PathBuf {

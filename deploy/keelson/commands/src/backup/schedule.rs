@@ -272,15 +272,14 @@ fn record_failure(error: &anyhow::Error) -> Result<()> {
 
 /// What is wrong with the units on the node that should take the daily backups.
 pub(super) fn unit_problem() -> Option<&'static str> {
-    if !BACKUP_TIMER.is_enabled() || host::run("systemctl", &["is-active", "--quiet", "keelson-backup.timer"]).is_err()
-    {
+    if !BACKUP_TIMER.is_enabled() || !host::systemctl_check("is-active", "keelson-backup.timer") {
         return Some("the timer is off; run `keelson backup enable`");
     }
     has_failed().then_some("the last run failed; see `journalctl -u keelson-backup`")
 }
 
 fn has_failed() -> bool {
-    host::run("systemctl", &["is-failed", "--quiet", SERVICE]).is_ok()
+    host::systemctl_check("is-failed", SERVICE)
 }
 
 fn destination() -> String {
