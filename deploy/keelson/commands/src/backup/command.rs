@@ -108,12 +108,11 @@ fn choose_job(arguments: TakeArguments) -> Result<Option<BackupJob>> {
     if !is_service && arguments != TakeArguments::default() {
         return arguments.into_job().map(Some);
     }
-    let Some(job) = configured::job()? else {
+    let Some(job) = configured::prepare_job()? else {
         // The key was removed while this node was down.
         let is_obsolete = is_service && configured::has_enabled_timer();
         return (!is_obsolete).then(|| arguments.into_job()).transpose();
     };
-    configured::publish_volume_settings()?;
     if !is_service || configured::is_first_run()? {
         return Ok(Some(BackupJob { keep: None, ..job }));
     }

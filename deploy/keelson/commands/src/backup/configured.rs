@@ -55,16 +55,23 @@ fn load() -> Result<Option<(ApiClient, ClusterConfig)>> {
     Ok(Some((api, config)))
 }
 
-/// Repairs the Secret of the volume backups, and saves their key on this node, so that the next backup contains it.
-pub(super) fn publish_volume_settings() -> Result<()> {
-    let Some((api, config)) = load()?.filter(|(_, config)| config.volume_backups().is_some()) else {
-        return Ok(());
+/// Like [`job`], for a backup that is about to be taken. Repairs the Secret of the volume backups, and saves their key
+/// on this node, so that the backup contains it.
+pub(super) fn prepare_job() -> Result<Option<BackupJob>> {
+    let Some((api, config)) = load()? else {
+        return Ok(None);
     };
-    block_on(volume_backups::publish(
-        &api,
-        &config,
-        volume_backups::KEY_FILE.as_ref(),
-    ))?
+    let Some(settings) = config.backup.clone() else {
+        return Ok(None);
+    };
+    if config.volume_backups().is_some() {
+        block_on(volume_backups::publish(
+            &api,
+            &config,
+            volume_backups::KEY_FILE.as_ref(),
+        ))??;
+    }
+    Ok(Some(job_for(settings, &config)))
 }
 
 /// Leaves the verification and pruning to the agent.
