@@ -15,6 +15,7 @@ pub mod manifests;
 mod node;
 mod node_agent;
 mod operations;
+mod readiness;
 mod serving;
 pub mod volume_maintenance;
 

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use hyper::Method;
 use keelson_host::cluster::api::{ApiClient, JSON, percent_encode};
 use keelson_host::cluster::discovery;
 use serde_json::{Value, json};
 
 use super::plan::ObjectId;
+use crate::readiness::ready_server;
 
 const FIELD_MANAGER: &str = "keelson-manifests";
 
@@ -46,7 +47,7 @@ pub(super) struct ObjectClient {
 impl ObjectClient {
     pub(super) async fn connect(api: &ApiClient) -> Result<Self> {
         Ok(Self {
-            api: api.pinned("/readyz").await.context("no API server is ready")?,
+            api: ready_server(api).await?,
             resources: HashMap::new(),
         })
     }

@@ -10,7 +10,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::discovery::{Discovery, Resource, is_built_in};
-use super::{Header, live_namespace, ready_server, saved};
+use super::{Header, live_namespace, saved};
+use crate::readiness::ready_server;
 
 /// A page of objects of the largest size must not exceed the limit of a whole backup by itself.
 const PAGE_SIZE: usize = 40;

@@ -13,8 +13,9 @@ use serde_json::{Value, json};
 
 use super::discovery::Discovery;
 use super::prepare::{self, RBAC, Target};
-use super::{Header, ready_server, saved};
+use super::{Header, saved};
 use crate::backup_catalog::{Shared, message};
+use crate::readiness::ready_server;
 
 /// It can only create, and is in no group that admission exempts. See the role `keelson:namespace-restore`.
 const USER: &str = "system:keelson-namespace-restore";

@@ -4,7 +4,8 @@ use anyhow::Result;
 use keelson_host::cluster::api::{ApiClient, percent_encode, status_code};
 use keelson_host::cluster::discovery;
 
-use super::{Header, ready_server};
+use super::Header;
+use crate::readiness::ready_server;
 
 pub(super) struct Resource {
     pub group: String,

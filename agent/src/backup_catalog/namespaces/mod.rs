@@ -22,7 +22,7 @@ mod saver;
 
 use std::sync::Arc;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use api::Object as _;
 use api::core::v1::Namespace;
 use client::{Cache, EventRecorder, ListParams, TypedObject};
@@ -122,22 +122,6 @@ fn save_objects(
     Repositories::new(access.clone()).save_objects(path, files, is_forced)
 }
 
-async fn ready_server(api: &ApiClient) -> Result<ApiClient> {
-    api.pinned("/readyz").await.map_err(|error| not_ready(&error))
-}
-
-/// The response of `/readyz` has a line for each check.
-fn not_ready(error: &anyhow::Error) -> anyhow::Error {
-    let text = format!("{error:#}");
-    let cause = text.split(['\n', '\r']).next().unwrap_or_default();
-    let cause = cause
-        .split("[+]")
-        .next()
-        .unwrap_or_default()
-        .trim_end_matches([':', ' ']);
-    anyhow!("no API server is ready: {cause:.120}")
-}
-
 fn namespace_path(name: &str) -> String {
     format!("{NAMESPACES}/{}", percent_encode(name))
 }
@@ -170,23 +154,5 @@ fn items<'a>(object: &'a Value, pointer: &str) -> Vec<(String, &'a Value)> {
 fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
     if let Some(Value::Object(map)) = api::At::at_mut(object, pointer) {
         map.retain(|key, _| !fields.contains(&key.as_str()));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unready_server_is_reported_in_one_short_line() {
-        for (cause, expected) in [
-            ("connection refused".to_owned(), "connection refused".to_owned()),
-            ("500: [+]ping ok [+]log ok".to_owned(), "500".to_owned()),
-            ("500\nmore".to_owned(), "500".to_owned()),
-            ("x".repeat(1000), "x".repeat(120)),
-        ] {
-            let found = not_ready(&anyhow!(cause));
-            assert_eq!(format!("{found:#}"), format!("no API server is ready: {expected}"));
-        }
     }
 }
