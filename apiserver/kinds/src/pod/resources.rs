@@ -281,42 +281,31 @@ pub(super) fn has_pod_level(spec: &Value) -> bool {
 pub fn total_requests(spec: &Value) -> BTreeMap<String, Quantity> {
     let mut total = aggregate(spec, "requests");
     total.extend(amounts(spec, "requests"));
-    add(&mut total, &parse_amounts(&spec["overhead"]));
+    total.add(&parse_amounts(&spec["overhead"]));
     total
 }
 
 /// The total requests or limits of a pod's containers: the larger of the regular containers plus sidecars, and any init
 /// container plus the sidecars started before it.
+///
+/// Of two equal amounts, `api::requests::aggregate` keeps the other notation, which would change pod-level defaults.
 pub(crate) fn aggregate(spec: &Value, which: &str) -> Amounts {
     let mut running = Amounts::new();
     for c in list(spec, "/containers") {
-        add(&mut running, &amounts(c, which));
+        running.add(&amounts(c, which));
     }
     let mut sidecars = Amounts::new();
     let mut starting = Amounts::new();
     for c in list(spec, "/initContainers") {
         let mut at_once = amounts(c, which);
         if is_sidecar(c) {
-            add(&mut running, &at_once);
-            add(&mut sidecars, &at_once);
+            running.add(&at_once);
+            sidecars.add(&at_once);
         } else {
             at_once.add_to_existing(&sidecars);
-            raise(&mut starting, &at_once);
+            starting.raise_to(&at_once);
         }
     }
-    raise(&mut running, &starting);
+    running.raise_to(&starting);
     running
-}
-
-fn add(sum: &mut Amounts, more: &Amounts) {
-    for (name, amount) in more {
-        *sum.entry(name.clone()).or_insert(Quantity::ZERO) += *amount;
-    }
-}
-
-fn raise(maxima: &mut Amounts, other: &Amounts) {
-    for (name, amount) in other {
-        let entry = maxima.entry(name.clone()).or_insert(*amount);
-        *entry = (*entry).max(*amount);
-    }
 }
