@@ -8,13 +8,12 @@
 
 use std::sync::{Arc, LazyLock};
 
+use access::authz::kube_proxy::is_kube_proxy;
 use store::{EntryView, StoreEntry};
 use types::access::UserInfo;
 use types::raw_fields::{FieldProjection, project};
 
 use crate::AuthorizedRequest;
-
-const KUBE_PROXY_USER: &str = "system:kube-proxy";
 
 /// The container's name, ports and restart policy.
 const CONTAINER_FIELDS: &[FieldProjection] = &[
@@ -59,7 +58,7 @@ const POD_FIELDS: &[FieldProjection] = &[
 ];
 
 pub fn gets_redacted_pods(user: &UserInfo) -> bool {
-    user.name == KUBE_PROXY_USER
+    is_kube_proxy(user)
 }
 
 /// Whether this request gets redacted pods.
