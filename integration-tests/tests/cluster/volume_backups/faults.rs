@@ -9,6 +9,18 @@ use serde_json::{Value, json};
 
 use super::{APPLICATION, DATA, DISK, Fixture, shell};
 
+/// A request that a cluster from an old backup would repeat.
+fn stale_request(fixture: &Fixture, id: &Value, snapshot: &str) -> Value {
+    json!({
+        "id": id,
+        "repository": fixture.repository_of(DATA),
+        "snapshot": snapshot,
+        "takenAt": "2020-01-01T00:00:00Z",
+        "bytes": 1,
+        "existingData": {"deleteIfUnchangedSince": "2020-01-01T00:00:00Z"},
+    })
+}
+
 const FILL: &str = r#"mkdir -m 2750 private; echo one > private/file; ln private/file linked; chown -h 123:456 private linked
     chmod 4711 linked; ln -s /etc escape; mkfifo fifo; head -c 3M /dev/urandom > random; echo before > hook
     truncate -s 40M sparse; echo end >> sparse; touch -d 2020-02-02 sparse
@@ -180,14 +192,7 @@ fn restore_in_place(fixture: &Fixture, original: &str) {
     let status: Value =
         serde_json::from_str(annotations()["keelson.dev/restore-status"].as_str().expect("a status")).expect("JSON");
     let repeat = |id: &Value| {
-        let request = json!({
-            "id": id,
-            "repository": fixture.repository_of(DATA),
-            "snapshot": ids[0],
-            "takenAt": "2020-01-01T00:00:00Z",
-            "bytes": 1,
-            "existingData": {"deleteIfUnchangedSince": "2020-01-01T00:00:00Z"},
-        });
+        let request = stale_request(fixture, id, &ids[0]);
         fixture.cluster.kill("node-1", "kubelet");
         fixture.kubectl(&format!(
             "annotate pv {name} keelson.dev/restore-status- 'keelson.dev/restore={request}'"
@@ -326,14 +331,7 @@ fn missing_data(fixture: &Fixture, original: &str) {
     assert_eq!(shell(&path, DESCRIBE), original);
 
     eprintln!("--- a cluster from an old backup repeats a request for a volume that it has lost");
-    let request = json!({
-        "id": "fedcba9876543210",
-        "repository": fixture.repository_of(DATA),
-        "snapshot": "0".repeat(64),
-        "takenAt": "2020-01-01T00:00:00Z",
-        "bytes": 1,
-        "existingData": {"deleteIfUnchangedSince": "2020-01-01T00:00:00Z"},
-    });
+    let request = stale_request(fixture, &json!("fedcba9876543210"), &"0".repeat(64));
     let name = path.file_name().expect("a name").to_string_lossy();
     fixture.cluster.kill("node-1", "kubelet");
     fs::remove_dir_all(&path).expect("remove the volume");
